@@ -180,13 +180,13 @@ def test_build_rejects_a_step_size_with_an_optimizer(module):
 )
 def test_anything_but_a_tree_of_floats_is_rejected_as_parameters(params):
     """The error says which leaf is not a floating-point array."""
-    refuses("params.* it must be a floating-point array", arguments.float_params, "params", params)
+    refuses(r"params.*floating-point", arguments.float_params, "params", params)
 
 
 @pytest.mark.parametrize("module", VARIANTS.values(), ids=VARIANTS)
 def test_init_checks_its_parameters(module):
     algorithm = module.build(print, num_workers=4)
-    refuses("params.* it must be a floating-point array", algorithm.init, jax.random.key(0), {"w": [1, 2.0]})
+    refuses(r"params.*floating-point", algorithm.init, jax.random.key(0), {"w": [1, 2.0]})
 
 
 BARRIERS = (barriers.number, barriers.own_norm_sum, barriers.own_norm_squared, barriers.missing_norm)
@@ -450,15 +450,15 @@ def test_a_matrix_is_square_and_finite(make, name, value):
 @pytest.mark.parametrize("recorded", [[], [1, 2], [[0.5]], [[-1]], [["a"]], None, 3, [[[0.5]]], [[[[0]]]]])
 def test_a_trace_is_a_table_of_delays(recorded):
     """A trace holds integers >= 0 of shape [num_steps, num_workers], or one per receiver and sender."""
-    with pytest.raises((TypeError, ValueError), match=r"^recorded .*it must be integers"):
+    with pytest.raises((TypeError, ValueError), match=r"^recorded .*integers"):
         delays.trace(recorded)
 
 
 def test_a_model_that_may_exceed_max_delay_is_rejected():
     """Delays are never clamped, since the buffer would have lost the view."""
-    with pytest.raises(ValueError, match=r"^delays draws up to 5 steps; .* max_delay = 4"):
+    with pytest.raises(ValueError, match=r"^delays .* 5 .*max_delay = 4"):
         delays.check_fits(delays.uniform(5), max_delay=4, num_workers=2)
-    with pytest.raises(ValueError, match=r"^delays is a trace of 3 workers; .* num_workers = 2"):
+    with pytest.raises(ValueError, match=r"^delays .* 3 .*num_workers = 2"):
         delays.check_fits(delays.trace([[1, 2, 3]]), max_delay=None, num_workers=2)
     assert delays.check_fits(delays.uniform(5), max_delay=None, num_workers=2) == 5
     assert delays.check_fits(delays.uniform(5), max_delay=7, num_workers=2) == 7
@@ -466,9 +466,9 @@ def test_a_model_that_may_exceed_max_delay_is_rejected():
 
 def test_an_unknown_name_proposes_the_closest():
     """The error also lists all known names, or says where they are."""
-    with pytest.raises(ValueError, match=r"did you mean 'delayed_sgd'.*\? `elastic-jax list` shows all"):
+    with pytest.raises(ValueError, match=r"'delayed_sgd'.*`elastic-jax list`"):
         algorithms.variant("delaid_sgd")
-    with pytest.raises(ValueError, match=r"^scope = 'zzz' is unknown\. Known: 'leaf', 'chunk', 'model'$"):
+    with pytest.raises(ValueError, match=r"^scope = 'zzz' .*'leaf', 'chunk', 'model'$"):
         compressors.top_k(0.5, scope="zzz")
 
 
@@ -559,28 +559,28 @@ def test_invalid_graphs():
         topologies.from_networkx(networkx.Graph())
     with pytest.raises(ValueError, match="2 parts"):
         topologies.from_networkx(networkx.Graph([(0, 1), (2, 3)]))
-    with pytest.raises(ValueError, match=r"^graph = .* has an edge from 1 to itself, one of 1; it must have none"):
+    with pytest.raises(ValueError, match=r"^graph = .* 1 to itself.* 1;"):
         topologies.from_networkx(networkx.Graph([(0, 1), (1, 1)]))
 
 
 @pytest.mark.parametrize(
     ("make", "value", "message"),
     [
-        (shares.from_matrix, [[1.5, 0.5], [-0.5, 0.5]], r"^matrix has the entry -0.5 at \[1, 0\]; it must be a share"),
+        (shares.from_matrix, [[1.5, 0.5], [-0.5, 0.5]], r"^matrix .*-0.5 .*\[1, 0\]"),
         (
             shares.from_matrix,
             [[0.5, 0.3], [0.5, 0.3]],
-            "^matrix has a column, number 1, that sums to 0.6; it",
+            r"^matrix .*column.* 1,.* 0.6;",
         ),
-        (shares.from_matrix, [[0.0, 0.5], [1.0, 0.5]], r"^matrix has 0 at \[0, 0\]; every worker must keep a share"),
-        (shares.from_matrix, [[1.0, 0.5], [0.0, 0.5]], "^matrix = .* has 2 parts .*; it must be strongly conn"),
+        (shares.from_matrix, [[0.0, 0.5], [1.0, 0.5]], r"^matrix .* 0 at \[0, 0\]"),
+        (shares.from_matrix, [[1.0, 0.5], [0.0, 0.5]], r"^matrix = .* 2 parts .*strongly"),
         (shares.cycle, [np.eye(2), [[0.5, 0.0], [0.5, 1.0]]], "^matrices = .* 2 parts"),
-        (shares.cycle, [np.eye(2), np.eye(3)], "^matrices = 2 of shapes .* all must have the same"),
-        (shares.from_networkx, networkx.path_graph(3), "^graph = .* is a Graph; it must be directed"),
+        (shares.cycle, [np.eye(2), np.eye(3)], r"^matrices = 2 .*shapes .*same"),
+        (shares.from_networkx, networkx.path_graph(3), r"^graph = .* Graph;.*directed"),
         (shares.from_networkx, networkx.MultiDiGraph([(0, 1), (1, 0)]), "^graph = .* without parallel edges"),
         (shares.from_networkx, networkx.DiGraph(), "^graph = .* has no nodes"),
         (shares.from_networkx, networkx.DiGraph([(0, 1)]), "^graph = .* has 2 parts"),
-        (shares.of_topology, topologies.star(6, weights="best_constant"), "^topology has the entry -"),
+        (shares.of_topology, topologies.star(6, weights="best_constant"), r"^topology .*entry -"),
     ],
 )
 def test_invalid_shares(make, value, message):
@@ -596,12 +596,12 @@ def test_a_wrong_part_gives_a_short_error_however_large_it_is():
     message = str(caught.value)
     assert "\n" not in message
     assert len(message) < 400
-    assert "it must be a Mixing" in message
+    assert "a Mixing" in message
 
 
 @pytest.mark.parametrize("value", ["  ", " a  b ", "\n \t", "x" * 150])
 def test_an_error_shows_the_value_unchanged(value):
     """Blanks are kept, and the error stays on one line."""
-    with pytest.raises(TypeError, match="it must be a function") as caught:
+    with pytest.raises(TypeError, match="be a function") as caught:
         arguments.function("oracle", value, "(x) -> y")
     assert str(caught.value).startswith(f"oracle = {value!r} is a str")

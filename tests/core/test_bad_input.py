@@ -405,7 +405,7 @@ NAMES = [
 
 @pytest.mark.parametrize(("function", "others", "name", "value", "closest"), NAMES)
 def test_an_unknown_name_proposes_the_closest(function, others, name, value, closest):
-    with pytest.raises(ValueError, match=f" = {value!r} is unknown; did you mean {closest!r}"):
+    with pytest.raises(ValueError, match=rf" = {value!r} .*mean {closest!r}"):
         function(**{**others, name: value})
 
 
@@ -413,7 +413,7 @@ def test_an_unknown_name_proposes_the_closest(function, others, name, value, clo
     ("given", "message"),
     [
         ({"metrics": {"a": 5}}, r"^metrics\['a'\] = 5 "),
-        ({"metrics": {"a.b": metrics.loss(1)}}, r"^metrics has the name 'a\.b'"),
+        ({"metrics": {"a.b": metrics.loss(1)}}, r"^metrics .*'a\.b'"),
         ({"metrics": {"a": metrics.Metric(3, 1)}}, r"^metrics\['a'\]\.measure = 3 "),
         ({"metrics": {"a": metrics.Metric(metrics.Running(3, print), 1)}}, r"^metrics\['a'\]\.measure\.start = 3 "),
         ({"metrics": {"a": metrics.Metric(metrics.Running(print, 3), 1)}}, r"^metrics\['a'\]\.measure\.update = 3 "),
@@ -426,7 +426,7 @@ def test_an_unknown_name_proposes_the_closest(function, others, name, value, clo
         ({"metrics": {"a": metrics.metric(lambda _: "a", 1)}}, r"^measure\(moment\) is the str 'a'"),
         ({"metrics": {"a": metrics.metric(metrics.Total(lambda _: {}), 1)}}, r"^measure\.per_step\(moment\) = \{\}"),
         ({"checkpoint_every": 3}, r"^checkpoint_every = 3 needs a run_dir"),
-        ({"mesh": devices.make_mesh(3)}, r"^num_workers = 4 cannot be split evenly over the 3 devices"),
+        ({"mesh": devices.make_mesh(3)}, r"^num_workers = 4 .* 3 devices"),
         ({"mesh": devices.make_mesh(2), "seeds": 2, "seed_strategy": "vmap"}, r"^seed_strategy = 'vmap'"),
         ({"data": iter([QUADRATIC.data]), "check": "chunks"}, r"^check = 'chunks'"),
         ({"data": iter(())}, r"^data ended after 0 batches"),

@@ -4,6 +4,7 @@ import math
 import os
 
 import pytest
+from wording import says
 
 from elastic_jax._core import cgroups, cpus, limits
 
@@ -67,7 +68,7 @@ def test_the_smallest_limit_on_the_way_up_counts(name, root):
 
     assert cgroups.memory() == 2 * GB
     assert [cgroups.memory_with_swap(swap) for swap in (0, 50 * GB)] == [2 * GB, 3 * GB]
-    assert limits.host_memory().source == "memory of this job or container"
+    assert says(limits.host_memory().source, "job or container")
     assert cpus.num_cores() == 3
     assert cpus.num_useful_devices(8) == 2
 

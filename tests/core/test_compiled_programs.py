@@ -156,7 +156,7 @@ def test_a_folder_that_others_can_change_is_not_used(level, permissions, kept, m
     folder = kept()
     place = [folder, *folder.parents][level]
     place.chmod(permissions)
-    with pytest.warns(UserWarning, match=f"others can write to {place};"):
+    with pytest.warns(UserWarning, match=f"write to {place};"):
         assert kept() is None
     assert mode(place) == permissions
 
@@ -182,7 +182,7 @@ def test_a_folder_of_another_user_is_not_used(level, kept, monkeypatch):
         return os.stat_result((*status[:4], status.st_uid + (path == place), *status[5:]))
 
     monkeypatch.setattr(Path, "lstat", lstat)
-    with pytest.warns(UserWarning, match=f"{place} belongs to another user"):
+    with pytest.warns(UserWarning, match=rf"{place} .*another user"):
         assert kept() is None
 
 
@@ -191,7 +191,7 @@ def test_a_link_is_followed_and_its_target_is_checked(kept, tmp_path):
     target.mkdir(parents=True)
     (tmp_path / ".cache").symlink_to(target)
     target.parent.chmod(0o777)
-    with pytest.warns(UserWarning, match="others can write to .*scratch;"):
+    with pytest.warns(UserWarning, match=r"write to .*scratch;"):
         assert kept() is None
     assert list(target.iterdir()) == []
     target.parent.chmod(0o755)

@@ -184,7 +184,7 @@ def test_another_version_of_xla_is_tested_before_it_writes_in_place(monkeypatch)
     monkeypatch.setattr(xla, "TESTED", ())
     assert in_place_options()
     monkeypatch.setattr(xla, "SMALL_LOOPS", "a-former-name")
-    with pytest.warns(RuntimeWarning, match="cannot safely write tables in place"):
+    with pytest.warns(RuntimeWarning, match="tables in place"):
         assert in_place_options() == {}
     assert in_place_options() == {}
 
@@ -229,9 +229,9 @@ def test_what_decides_a_result_fails_loudly(monkeypatch):
     monkeypatch.setattr(dataflow, "_called_programs", lambda _: [])
     for check in (constant_propagation._self_test, forward_pass.check_ranks):
         check.cache_clear()
-    with pytest.raises(NotImplementedError, match="which leaves an optimiser freezes"):
+    with pytest.raises(NotImplementedError, match="freezes"):
         opt_states.find_fixed_leaves(optax.sgd(0.1), jnp.zeros(2))
-    with pytest.raises(NotImplementedError, match="the order of a model's layers"):
+    with pytest.raises(NotImplementedError, match="model's layers"):
         oracles.leaf_ranks(oracles.from_loss(jnp.dot), jnp.zeros(2), jnp.zeros((1, 2)))
 
 

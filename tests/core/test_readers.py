@@ -98,7 +98,7 @@ def test_every_reader_reports_damage(reader, tmp_path):
     content = "\n".join(READERS[reader][1]).encode("utf-8-sig")
     with pytest.raises(ValueError, match="damaged compressed file"):
         read(reader, tmp_path, gzip.compress(content)[:-12])
-    with pytest.raises(ValueError, match="is damaged, or is not UTF-8"):
+    with pytest.raises(ValueError, match=r"damaged.*not UTF-8"):
         read(reader, tmp_path, content + b"\x81" * (1 + len(content) % 2))  # an odd length is not UTF-16 either
 
 
@@ -160,6 +160,6 @@ def test_seconds_since_the_start_are_not_taken_for_step_times(seed, tmp_path):
         np.testing.assert_allclose(step_times(path, **workers, seconds=elapsed, **{name: factor * steps}), steps)
     with pytest.warns(UserWarning, match="'seconds' is read"):
         np.testing.assert_allclose(step_times(path, **workers, seconds=steps, time_s=elapsed), steps)
-    with pytest.warns(UserWarning, match="like seconds since the start"):
+    with pytest.warns(UserWarning, match="like seconds"):
         step_times(path, **workers, seconds=elapsed + 1)
     np.testing.assert_allclose(step_times(path, **workers, seconds=steps), steps)

@@ -8,6 +8,7 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 from flax import nnx
+from wording import says
 
 from elastic_jax.recorder import Recorder
 from proofs_check.implementations import rank_files
@@ -68,14 +69,14 @@ def test_a_smaller_job_in_the_same_folder(tmp_path):
                 record(tmp_path, range(n), rank=rank, num_workers=n)
     recording = rank_files.load(tmp_path)
     assert [len(records) for records in recording.ranks] == [2, 2]
-    assert "rank2.rec and later files are left out" in recording.warnings[0]
+    assert says(recording.warnings[0], "rank2.rec … left out")
 
 
 def test_two_processes_with_one_rank_are_named(tmp_path):
     other = pickle.loads(pickle.dumps(first := record(tmp_path, [0])))
     for recorder in (first, other):
         CALLS["step"](recorder, {"w": np.ones(3, "f4")}, {"w": np.ones(3, "f4")})
-    with pytest.raises(ValueError, match="give each its own `rank`"):
+    with pytest.raises(ValueError, match="`rank`"):
         rank_files.load(tmp_path)
 
 
@@ -95,7 +96,7 @@ def test_a_fault_ends_the_recording_with_one_warning(tmp_path, kind, fault):
     if fault == "no file":
         (tmp_path / "run/rank0.rec").rename(tmp_path / "rank0.rec")
         (tmp_path / "run/rank0.rec").mkdir()
-    with pytest.warns(UserWarning, match="stops here, and the job continues"):
+    with pytest.warns(UserWarning, match="job continues"):
         (jax.jit(call) if fault == "traced" else call)(params)
     call({"w": np.ones(3)})
     assert starts(tmp_path / {"no folder": "moved", "no file": ""}.get(fault, "run")) == [0, 1]

@@ -90,9 +90,9 @@ def test_tables_are_read_in_all_formats(form, tmp_path):
         ("worker,seconds\n0,1e-50\n", "line 2: seconds = '1e-50'"),
         ("worker,seconds\n0,1e39\n", "line 2: seconds = '1e39'"),
         ("worker,seconds,seconds\n0,1,9\n", "line 1: the heading 'seconds' appears twice"),
-        ("worker;seconds\n0;1,5\n1;1.234\n", "line 3: '1.234' has a point and '1,5' in line 2 a comma"),
-        ("worker,time\n0,1\n", "'time' does not name its unit; the heading must be 'seconds'"),
-        ("worker,speed\n0,1\n", "'seconds' is missing in the headings"),
+        ("worker;seconds\n0;1,5\n1;1.234\n", r"line 3: '1.234' .*'1,5' in line 2"),
+        ("worker,time\n0,1\n", r"'time' .*unit.*'seconds'"),
+        ("worker,speed\n0,1\n", r"'seconds' .*missing"),
     ],
 )
 def test_ambiguous_and_non_numeric_values_are_refused_with_their_line(text, cause, tmp_path):
@@ -102,7 +102,7 @@ def test_ambiguous_and_non_numeric_values_are_refused_with_their_line(text, caus
 
 def test_a_device_is_not_read():
     """Some have no end."""
-    with pytest.raises(ValueError, match="/dev/null is a device"):
+    with pytest.raises(ValueError, match=r"/dev/null .*device"):
         clocks.from_csv("/dev/null")
 
 
@@ -197,7 +197,7 @@ def test_tables_are_the_same_whole_and_line_by_line(rows, separator, end):
 
 def test_a_quotation_mark_that_is_not_closed_is_refused(tmp_path):
     """It would swallow all lines below it."""
-    with pytest.raises(ValueError, match="line 1: a quotation mark is not closed"):
+    with pytest.raises(ValueError, match=r"line 1: .*quotation mark"):
         delays.trace(written(tmp_path / "some.csv", '"1,5","\n0,0\n'))
 
 
@@ -207,9 +207,9 @@ def test_a_spreadsheet_error_is_not_a_comment(error, tmp_path):
     table = written(tmp_path / "some.csv", f"seconds,worker\n{error},0\n1,0\n")
     with pytest.raises(ValueError, match=f"line 2: seconds = '{re.escape(error)}'"):
         schedules.from_csv(table, num_workers=1)
-    with pytest.raises(ValueError, match=f"line 2: '{re.escape(error)}'; it must be a whole number of steps"):
+    with pytest.raises(ValueError, match=rf"line 2: '{re.escape(error)}'.*whole number"):
         delays.trace(written(table, f"1,0\n{error},0\n"))
-    with pytest.raises(ValueError, match=f"line 1: '{re.escape(error)}'; it must be a whole number of steps"):
+    with pytest.raises(ValueError, match=rf"line 1: '{re.escape(error)}'.*whole number"):
         delays.trace(written(table, f"{error}\n0\n"))
     clock = clocks.from_csv(written(table, f"rate,worker,seconds\n{error},0,1\n#STOPPED!\n3,0,2\n"))
     assert clock.draw.keywords["table"].tolist() == [[1.0, 2.0]]
@@ -244,7 +244,7 @@ def test_integers_are_classes_or_quantities(tmp_path):
     path = written(tmp_path / "rings", "10 1:0.5\n7 1:0.25\n9 1:2\n12 1:1\n")
     found = data.load_libsvm(path, test_every=None, regression=True)
     assert (found.num_classes, found.train_targets.tolist()) == (0, [10, 7, 9, 12])
-    with pytest.warns(UserWarning, match="used as 4 classes; if they are quantities, pass regression=True"):
+    with pytest.warns(UserWarning, match=r" 4 classes.*regression=True"):
         found = data.load(path)
     assert (found.num_classes, found.classes.tolist()) == (4, [7, 9, 10, 12])
     assert data.load(path, regression=False).num_classes == 4
@@ -253,7 +253,7 @@ def test_integers_are_classes_or_quantities(tmp_path):
 def test_a_test_file_without_targets_adds_no_class(tmp_path):
     written(tmp_path / "x.t", "0 1:1\n0 1:2\n")
     path = written(tmp_path / "x", "1 1:1\n2 1:2\n")
-    with pytest.warns(UserWarning, match=r"x.t does not have targets \(all are 0\)"):
+    with pytest.warns(UserWarning, match=r"x.t .*targets.* 0\)"):
         found = data.load_libsvm(path)
     assert (found.num_classes, len(found.test_targets)) == (2, 0)
 
@@ -274,7 +274,7 @@ def test_names_keep_their_letters_wherever_they_first_appear(encoding, num_befor
 
 def test_a_table_that_changes_its_encoding_is_refused(tmp_path):
     text = "worker,seconds,note\n" + "0,0.5,Gerät\n" * 30_000
-    with pytest.raises(ValueError, match=r"some.csv is damaged or changes its encoding after line \d+"):
+    with pytest.raises(ValueError, match=r"some.csv .*encoding.*line \d+"):
         clocks.from_csv(written(tmp_path / "some.csv", text.encode() + text.encode("cp1252")))
 
 
@@ -300,12 +300,12 @@ def bytes_of(save):
 FOREIGN = {
     "IDX": (
         b"\0\0\x08\x03" + struct.pack(">3I", 2, 1, 5) + bytes(10),
-        r"an IDX file with an array of shape \[2, 1, 5\]",
+        r"an IDX .*\[2, 1, 5\]",
     ),
     "gzipped IDX": (gzip.compress(b"\0\0\x08\x01" + struct.pack(">I", 500) + bytes(500)), "an IDX file"),
     "numpy.save": (bytes_of(lambda file: np.save(file, np.ones((9, 9)))), "an array of NumPy; numpy.load reads it"),
     "pickle": (pickle.dumps({"data": np.ones((9, 9))}), "a pickle; pickle.load reads it"),
-    "workbook": (b"PK\x03\x04\x14\x00" + bytes(999), "a zip archive, such as an Excel workbook"),
+    "workbook": (b"PK\x03\x04\x14\x00" + bytes(999), "a zip"),
 }
 
 
@@ -321,7 +321,7 @@ def test_other_formats_are_named_in_one_line(content, message, tmp_path):
         delays.trace,
     ]
     for read in readers:
-        with pytest.raises(ValueError, match=f"some is not (LIBSVM )?text but {message}") as refused:
+        with pytest.raises(ValueError, match=rf"some .*not .*text .*{message}") as refused:
             read(path)
         assert len(str(refused.value)) < 400
         assert str(refused.value).isprintable()

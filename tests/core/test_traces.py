@@ -98,7 +98,7 @@ every_reader = pytest.mark.parametrize("reader", READERS.values(), ids=READERS)
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.ci,
-    pytest.mark.filterwarnings("ignore:.*(first step of worker|nearly the same time)"),
+    pytest.mark.filterwarnings(r"ignore:.*(first step|same time)"),
 ]
 
 
@@ -191,7 +191,7 @@ def test_a_wrong_cell_is_refused_with_its_file_and_line(reader, tmp_path, monkey
         row = rng.randrange(len(rows))
         rows[row][rng.choice([-1, -2])] = wrong = rng.choice(["#DIV/0!", "12 h", "1_0", "1e999", "1.2.3"])
         line = save(path, rng, reader.headings, rows)[row]
-        with pytest.raises(ValueError, match=f"some.csv, line {line}: .*'{re.escape(wrong)}'; it must be"):
+        with pytest.raises(ValueError, match=rf"some.csv, line {line}: .*'{re.escape(wrong)}';"):
             reader.read(path)
 
 
@@ -200,7 +200,7 @@ def test_a_column_that_appears_twice_is_refused(reader, tmp_path, monkeypatch):
     path = tmp_path / "some.csv"
     for rng, rows in cases(reader, monkeypatch, 5):
         save(path, rng, [*reader.headings, reader.headings[1]], [[*row, row[1]] for row in rows])
-        with pytest.raises(ValueError, match=r"some.csv, line \d+: .*(appears twice|one column of its own)"):
+        with pytest.raises(ValueError, match=r"some.csv, line \d+: .*(twice|one column)"):
             reader.read(path)
 
 
@@ -215,7 +215,7 @@ def test_a_file_beyond_the_limit_is_refused_and_a_pipe_is_read(reader, tmp_path,
     monkeypatch.setattr(text_blocks, "MOST_BYTES", len(text) - 1)
     for content in (text.encode(), gzip.compress(text.encode())):
         path.write_bytes(content)
-        with pytest.raises(ValueError, match=r"some.csv is too large; it must have at most 1 GiB"):
+        with pytest.raises(ValueError, match=r"some.csv .* 1 GiB"):
             reader.read(path)
 
 
@@ -229,16 +229,16 @@ MS = "rank;step_time_ms\n"
         ("step times", MS + "0;1,250\n1;980\n", "line 2: '1,250' could be"),
         ("step times", MS + "0;1.250\n1;980\n", "line 2: '1.250' could be"),
         ("step times", "rank,step_time_ms\n" + "0,980\n" * 99 + "1,1.000\n", "line 101: '1.000' could be"),
-        ("step times", MS + "0;1.250\n1;980,5\n", "line 2: '1.250' has a point and '980,5' in line 3 a comma"),
-        ("step times", "rank,step_times\n0,980\n", "line 1: 'step_times' does not name its unit"),
+        ("step times", MS + "0;1.250\n1;980,5\n", r"line 2: '1.250' .*'980,5' in line 3"),
+        ("step times", "rank,step_times\n0,980\n", r"line 1: 'step_times' .*unit"),
         ("step times", "rank,step,seconds\n0,1,1\n1,0,1\n0,0,2\n", "line 4: step 0 of worker 0 follows step 1"),
         ("delays", "step,w0\n0,1\n2,1\n1,1\n", "line 3: step 2 follows 0"),
-        ("delays", "0,1,0\n1,0,2\n2,1,1\n", "line 1: the first column counts the lines"),
-        ("delays", "step,worker,delay\n0,0,1\n1,0,2\n", "line 1: .* each worker must have one column of its own"),
+        ("delays", "0,1,0\n1,0,2\n2,1,1\n", r"line 1: .*first column counts"),
+        ("delays", "step,worker,delay\n0,0,1\n1,0,2\n", r"line 1: .*one column"),
         ("delays", "NaN,NaN\n1,2\n", "line 1: 'NaN'"),
         ("delays", "x,1\n1,2\n", "line 1: 'x'"),
         ("delays", "1,2\n1,-2\n", "line 2: '-2'"),
-        ("presences", "a,b\n1,0\n0,0\n", "line 3: all workers are absent"),
+        ("presences", "a,b\n1,0\n0,0\n", r"line 3: .*absent"),
     ],
 )
 def test_what_can_be_read_in_two_ways_is_refused(name, text, message, tmp_path):

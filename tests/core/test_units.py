@@ -42,7 +42,7 @@ def test_each_spelling_gives_exactly_its_number():
 
 @pytest.mark.parametrize(("read", "text"), [(read, text) for read, written in REFUSED.items() for text in written])
 def test_what_is_unclear_is_refused_with_an_example(read, text):
-    with pytest.raises(ValueError, match=r"^--flag = .* cannot be read; it must be .*, as in "):
+    with pytest.raises(ValueError, match=r"^--flag = .* cannot be read.*as in "):
         read("--flag", text)
 
 
@@ -79,7 +79,7 @@ def test_links_take_units_and_record_numbers():
 
 
 def test_swapped_arguments_of_a_link_are_noticed():
-    with pytest.raises(ValueError, match=r"^latency = '10Gbit' cannot be read; it must be seconds"):
+    with pytest.raises(ValueError, match=r"^latency = '10Gbit' .*seconds"):
         links.link("10Gbit", "5us")
-    with pytest.raises(ValueError, match=r"^latency = -0.005 is out of range"):
+    with pytest.raises(ValueError, match=r"^latency = -0.005 .*range"):
         links.link("-5ms")

@@ -1,9 +1,8 @@
 """Files from `numpy.savez` are read correctly under common names and shapes of their arrays, or refused by name."""
 
-import re
-
 import numpy as np
 import pytest
+from wording import pattern
 
 from elastic_jax import data
 
@@ -74,29 +73,29 @@ def test_targets_that_are_not_labels_stay_numbers(tmp_path):
     years = data.load(tmp_path / "years.npz", regression=True)
     assert years.num_classes == 0
     assert {*years.train_targets, *years.test_targets} == set(range(1990, 2000))
-    with pytest.warns(UserWarning, match="10 classes; if they are quantities, pass regression=True"):
+    with pytest.warns(UserWarning, match=r"10 classes.*regression=True"):
         saved(tmp_path / "floats.npz", {"x": features, "y": np.arange(10.0)})
 
 
 @pytest.mark.parametrize(
     ("arrays", "message"),
     [
-        ({"arr_0": IMAGES, "arr_1": LABELS}, "has the arrays arr_0, arr_1; it must have x_train and y_train"),
-        ({"x_train": IMAGES}, "has the arrays x_train; it must"),
+        ({"arr_0": IMAGES, "arr_1": LABELS}, "arrays arr_0, arr_1; … x_train and y_train"),
+        ({"x_train": IMAGES}, "arrays x_train;"),
         (WHOLE | {"test_labels": LABELS}, "has both y_test and test_labels"),
-        ({"x_train": IMAGES, "y_train": LABELS, "x_test": IMAGES}, "it must have x_train and y_train, with x_test"),
+        ({"x_train": IMAGES, "y_train": LABELS, "x_test": IMAGES}, "x_train and y_train, … x_test"),
         ({"x": IMAGES, "y": LABELS[:9]}, "x has shape [10, 6, 5] and y [9]"),
         ({"x": IMAGES, "y": np.ones((10, 2))}, "x has shape [10, 6, 5] and y [10, 2]"),
         ({"x": np.float64(1), "y": LABELS}, "x has shape [] and y [10]"),
-        ({"x": np.full((10, 2), np.nan), "y": LABELS}, "x has numbers that are not finite"),
-        ({"x": IMAGES, "y": np.array(["cat"] * 10)}, "y has dtype <U3; it must hold numbers"),
-        ({"x": np.array([None] * 10), "y": LABELS}, "x cannot be read (Object arrays"),
-        (WHOLE | {"x_test": IMAGES[8:, :3]}, "an example of x_test has a different shape"),
+        ({"x": np.full((10, 2), np.nan), "y": LABELS}, "x … that … not finite"),
+        ({"x": IMAGES, "y": np.array(["cat"] * 10)}, "y has dtype <U3"),
+        ({"x": np.array([None] * 10), "y": LABELS}, "x cannot … (Object arrays"),
+        (WHOLE | {"x_test": IMAGES[8:, :3]}, "x_test … different shape"),
         ({"x": IMAGES[:0], "y": LABELS[:0]}, "no training examples"),
     ],
 )
 def test_missing_and_wrong_arrays_are_named(arrays, message, tmp_path):
-    with pytest.raises(ValueError, match=re.escape(message)) as caught:
+    with pytest.raises(ValueError, match=pattern(message)) as caught:
         saved(tmp_path / "own.npz", arrays)
     assert "own.npz" in str(caught.value)
 

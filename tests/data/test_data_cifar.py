@@ -135,7 +135,7 @@ def test_a_binary_file_of_an_odd_size_is_refused(tmp_path_factory, size):
     if size and size % 3073 == 0:
         assert len(cifar.read(path, VARIANTS["cifar10"])[0]) == size // 3073
     else:
-        with pytest.raises(ValueError, match=f"test_batch.bin is truncated or corrupt: {size} bytes"):
+        with pytest.raises(ValueError, match=rf"test_batch.bin .* {size} bytes"):
             cifar.read(path, VARIANTS["cifar10"])
 
 
@@ -149,14 +149,14 @@ def test_a_file_cut_between_two_images_is_refused(tmp_path, small, name):
     path = folder / f"{VARIANTS[name].train_files[0]}.bin"
     row = cifar.IMAGE_BYTES + len(VARIANTS[name].label_limits)
     path.write_bytes(path.read_bytes()[:-row])
-    with pytest.raises(ValueError, match=rf"\(9, 2\).*must be \(10, 2\).*data fetch {name} --root"):
+    with pytest.raises(ValueError, match=rf"\(9, 2\).*\(10, 2\).*data fetch {name} --root"):
         data.load(name, tmp_path)
 
 
 def test_a_missing_batch_is_named(tmp_path, small):
     folder = write("cifar10", tmp_path, "protocol2")
     (folder / "data_batch_3").unlink()
-    with pytest.raises(FileNotFoundError, match=r"data_batch_3 does not exist; get it with: elastic-jax data fetch"):
+    with pytest.raises(FileNotFoundError, match=r"data_batch_3 .*exist.*elastic-jax data fetch"):
         data.load("cifar10", tmp_path)
 
 

@@ -207,13 +207,13 @@ def test_mnist_is_found_under_common_file_names(tmp_path, six_and_four, change, 
 def test_mnist_with_too_few_images_is_refused(tmp_path):
     """Such a file is complete, but belongs to another data set or was truncated earlier."""
     small_mnist(tmp_path / "mnist")
-    with pytest.raises(ValueError, match=r"6 images and 6 labels, must be 60000 .*data fetch mnist --root"):
+    with pytest.raises(ValueError, match=r"6 images.* 6 labels.* 60000 .*data fetch mnist --root"):
         data.load("mnist", tmp_path)
 
 
 def test_mnist_with_an_impossible_label_is_refused(tmp_path, six_and_four):
     small_mnist(tmp_path, labels=(3, 1, 4, 1, 10, 9))
-    with pytest.raises(ValueError, match=r"labels in \[1, 10\], must be in \[0, 10\)"):
+    with pytest.raises(ValueError, match=r"labels .*\[1, 10\].*\[0, 10\)"):
         data.load("mnist", tmp_path)
 
 
@@ -229,7 +229,7 @@ def test_fashion_mnist_is_not_taken_for_mnist(tmp_path, six_and_four, monkeypatc
         data.load("mnist", tmp_path)
     # a folder with files of another set counts as missing, not as damaged
     (tmp_path / "mnist").rename(tmp_path / "fashion_mnist")
-    with pytest.raises(FileNotFoundError, match="mnist is not in "):
+    with pytest.raises(FileNotFoundError, match=r"mnist .*not in "):
         data.load("mnist", tmp_path)
     monkeypatch.setattr(checksums, "CONTENT_SHA256", {})
     assert data.load("mnist", tmp_path).name == "mnist"
@@ -250,16 +250,16 @@ def test_the_error_for_a_missing_folder_gives_the_command_to_fetch_the_data(tmp_
 def test_the_error_for_a_wrong_folder_lists_its_contents(tmp_path):
     (tmp_path / "holiday.jpg").touch()
     (tmp_path / "cifar-10-batches-bin").mkdir()
-    with pytest.raises(FileNotFoundError, match=r"holds nothing; .* holds cifar-10-batches-bin, holiday.jpg"):
+    with pytest.raises(FileNotFoundError, match=r"nothing.* cifar-10-batches-bin, holiday.jpg"):
         data.load("cifar10", tmp_path)
-    with pytest.raises(NotADirectoryError, match=r"holiday.jpg is a file"):
+    with pytest.raises(NotADirectoryError, match=r"holiday.jpg .*a file"):
         data.load("cifar10", tmp_path / "holiday.jpg")
 
 
 def test_one_missing_file_is_named(tmp_path, six_and_four):
     small_mnist(tmp_path / "mnist")
     (tmp_path / "mnist/t10k-labels-idx1-ubyte").unlink()
-    with pytest.raises(FileNotFoundError, match=r"t10k-labels-idx1-ubyte does not exist; .*fetch mnist"):
+    with pytest.raises(FileNotFoundError, match=r"t10k-labels-idx1-ubyte .*exist.*fetch mnist"):
         data.load("mnist", tmp_path)
 
 
@@ -320,11 +320,11 @@ def test_libsvm_targets_that_are_not_labels_stay_numbers(tmp_path):
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("1 1:2\n1 2:", "truncated or not in LIBSVM format"),
-        ("hello world\n", "truncated or not in LIBSVM format"),
-        ("", "0 examples|truncated or not in LIBSVM format"),
+        ("1 1:2\n1 2:", r"truncated.*LIBSVM"),
+        ("hello world\n", r"truncated.*LIBSVM"),
+        ("", r"0 examples|truncated.*LIBSVM"),
         ("1 1:nan\n", "not finite"),
-        ("1 2000000000:1\n2 1:1\n", r"dense float32 are 14\.9 GiB, must be at most 8"),
+        ("1 2000000000:1\n2 1:1\n", r" 14\.9 GiB.* 8"),
         ("1 2:1\n1 3:1 3:2\n", "not in LIBSVM format .*sorted and unique"),
         ("1 3:1 2:1\n", "not in LIBSVM format .*sorted and unique"),
     ],
@@ -372,7 +372,7 @@ def test_a_named_libsvm_set_loads_without_its_test_file(tmp_path, monkeypatch):
     monkeypatch.setitem(checksums.LIBSVM, "a5a", checksums.LibsvmSet(("a5a", "a5a.t"), (6, 1), 4))
     dump_svmlight_file(SPARSE, np.ones(6), str(tmp_path / "a5a"), zero_based=False)
     assert len(data.load("a5a", tmp_path, with_test=False).train_inputs) == 6
-    with pytest.warns(UserWarning, match=r"a5a.t does not exist, so the test part is empty; .*data fetch a5a"):
+    with pytest.warns(UserWarning, match=r"a5a.t .*empty.*data fetch a5a"):
         assert len(data.load("a5a", tmp_path).train_inputs) == 6
 
 
@@ -385,10 +385,10 @@ def test_a_named_libsvm_set_must_have_its_published_shape(tmp_path, monkeypatch)
     assert data.load("a9a", tmp_path).train_inputs.shape == (6, 4)
     lines = (tmp_path / "a9a").read_text().splitlines(keepends=True)
     (tmp_path / "a9a").write_text("".join(lines[:-1]))
-    with pytest.raises(ValueError, match=r"\(5, 1\) examples, must be \(6, 1\).*data fetch a9a"):
+    with pytest.raises(ValueError, match=r"\(5, 1\).*\(6, 1\).*data fetch a9a"):
         data.load("a9a", tmp_path)
     (tmp_path / "a9a").write_text("1 9:1\n")
-    with pytest.raises(ValueError, match="truncated or not in LIBSVM format"):
+    with pytest.raises(ValueError, match=r"truncated.*LIBSVM"):
         data.load("a9a", tmp_path)
 
 

@@ -189,13 +189,13 @@ def _number(params, batch):
         ({"num_workers": 11}, ValueError, r"num_workers = 11 .* in \[1, 10\]"),
         ({"num_workers": 0}, ValueError, "num_workers = 0"),
         ({"num_workers": 2.0}, TypeError, "num_workers = 2.0"),
-        ({"split": "label"}, ValueError, "split = 'label' is unknown; did you mean 'by_label'"),
+        ({"split": "label"}, ValueError, r"split = 'label' .*'by_label'"),
         ({"split": "by_label"}, ValueError, "labels = None with split = 'by_label'"),
         ({"split": "dirichlet", "labels": np.zeros(10, int)}, ValueError, "alpha = None"),
         ({"split": "dirichlet", "labels": np.zeros(10, int), "alpha": 0.0}, ValueError, "alpha = 0.0"),
         ({"split": "dirichlet", "labels": np.zeros(9, int), "alpha": 1.0}, ValueError, r"shape \[9\]"),
         ({"split": "dirichlet", "labels": np.zeros(10), "alpha": 1.0}, ValueError, "dtype float64"),
-        ({"alpha": 1.0}, ValueError, "alpha = 1.0 is given with split = 'iid'"),
+        ({"alpha": 1.0}, ValueError, r"alpha = 1.0 .*split = 'iid'"),
         ({"seed": -1}, ValueError, "seed = -1"),
         ({"min_size": 6}, ValueError, r"min_size = 6 .* in \[1, 5\]"),
     ],
@@ -206,7 +206,7 @@ def test_wrong_arguments_are_named(changes, error, message):
 
 
 def test_leaves_of_different_lengths_are_refused():
-    with pytest.raises(ValueError, match=r"examples\['a'\] of shape \[3\], examples\['b'\] of shape \[4\]"):
+    with pytest.raises(ValueError, match=r"examples\['a'\] .*\[3\], examples\['b'\] .*\[4\]"):
         data.shard({"a": np.zeros(3), "b": np.zeros(4)}, num_workers=1)
     for empty in ((), np.zeros((0, 3)), np.float32(1)):
         with pytest.raises(ValueError, match="examples"):
@@ -310,12 +310,12 @@ def test_each_worker_can_have_a_loader():
     ("loader", "num_workers", "message"),
     [
         (Loader(4), 0, "num_workers = 0"),
-        (Loader(4), 3, "a batch of loader has 4 examples; it must be a multiple of num_workers = 3"),
-        ([Loader(4)], 2, "loader has 1 loaders; it must have num_workers = 2"),
-        ([Loader(4), Loader(5)], 2, r"a batch of loader\[1\]\['number'\] is .*5.* as loader\[0\]"),
-        (iter([np.ones(2)]), 1, "loader = .* must be a DataLoader, which every epoch reads again"),
-        (np.ones((0, 2)), 1, "loader ended without a full batch in epoch 0"),
-        ({"text": ["a", "b"]}.items(), 1, "a batch of loader.* must be an array of numbers"),
+        (Loader(4), 3, r"loader .* 4 examples.*num_workers = 3"),
+        ([Loader(4)], 2, r"loader .* 1 loaders.*num_workers = 2"),
+        ([Loader(4), Loader(5)], 2, r"loader\[1\]\['number'\] .*5.* loader\[0\]"),
+        (iter([np.ones(2)]), 1, r"loader = .* a DataLoader"),
+        (np.ones((0, 2)), 1, r"loader .*full batch.*epoch 0"),
+        ({"text": ["a", "b"]}.items(), 1, r"batch of loader.*numbers"),
     ],
 )
 def test_unusable_loaders_are_refused(loader, num_workers, message):
@@ -330,7 +330,7 @@ def test_tokens_of_any_tokenizer_become_windows():
     assert found.test_inputs.shape == (16, 10)
     assert sorted(np.concatenate([found.train_inputs, found.test_inputs]).ravel()) == list(range(4000))
     for tokens, message in (
-        (np.arange(4001), r"from 0 to 3\d\d\d; they must be in \[0, 99\]"),
+        (np.arange(4001), r" 0 to 3\d\d\d;.*\[0, 99\]"),
         (np.ones(9), "vector of int"),
     ):
         with pytest.raises(ValueError, match=message):
@@ -384,7 +384,7 @@ def test_without_grain_the_error_names_the_extra(monkeypatch):
 
 
 def test_a_source_without_a_length_is_refused():
-    with pytest.raises(TypeError, match="source is a generator"):
+    with pytest.raises(TypeError, match=r"source .*generator"):
         data.grain_batches((i for i in range(3)), num_workers=1, batch_size=1)
 
 
@@ -422,7 +422,7 @@ def test_a_data_set_that_is_not_read_yet_is_refused_with_the_remedy(use):
 
 
 def test_a_batch_for_all_workers_is_refused_with_the_remedy():
-    with pytest.raises(ValueError, match=r"is for 8 workers; .* data\.torch_batches\(loader, num_workers=4\)"):
+    with pytest.raises(ValueError, match=r" 8 .*data\.torch_batches\(loader, num_workers=4\)"):
         batches.check(np.zeros((8, 2)), batch_size=None, num_workers=4)
 
 

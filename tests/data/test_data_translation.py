@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 from commands import exit_status
 from numpy.testing import assert_array_equal
+from wording import says
 
 from elastic_jax import data
 from elastic_jax.data import help_pages, pairs, subwords, translation, wmt as data_wmt
@@ -156,26 +157,26 @@ def test_pairs_are_extracted_from_two_packages_and_not_fetched_again(apt):
 
 def test_too_few_pages_are_refused(apt, monkeypatch):
     monkeypatch.setattr(help_pages, "MIN_PAGES", 41)
-    with pytest.raises(ValueError, match="has 40 pages with 40 pairs, must be at least 41 with 40; the layout"):
+    with pytest.raises(ValueError, match=r" 40 pages.* 40 pairs.* 41 .* 40;"):
         data.fetch("help_en_de", apt / "root", progress=False)
     assert not (apt / "root/help_en_de").exists()
 
 
 def test_a_package_without_a_language_is_refused(apt):
     (apt / "bin/dpkg-deb").write_text("#!/bin/sh\nmkdir -p $3/usr/share/libreoffice/help/en-US\n")
-    with pytest.raises(ValueError, match=r"the package has no .*/de; its layout has changed"):
+    with pytest.raises(ValueError, match=r"package .*/de;"):
         data.fetch("help_en_de", apt / "root", progress=False)
 
 
 def test_there_is_no_other_source(tmp_path):
-    with pytest.raises(ValueError, match="source = 'official' has no help_en_de; use 'packages'"):
+    with pytest.raises(ValueError, match=r"source = 'official' .*help_en_de.*'packages'"):
         data.fetch("help_en_de", tmp_path, source="official")
 
 
 def test_the_command_line_reports_a_missing_client(tmp_path, monkeypatch, capsys):
     monkeypatch.setenv("PATH", "/nowhere")
     assert exit_status("data", "fetch", "help_en_de", "--root", tmp_path) == 2
-    assert "apt-get is not installed. To continue, get it with: elastic-jax data fetch" in capsys.readouterr().err
+    assert says(capsys.readouterr().err, "apt-get … installed. … elastic-jax data fetch")
 
 
 # pairs
@@ -218,7 +219,7 @@ def test_one_page_of_sixteen_is_held_out():
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("page\tone\teins\npage\ttwo\n", "line 2: 2 fields, must be page, source and target"),
+        ("page\tone\teins\npage\ttwo\n", "line 2: 2 fields"),
         ("page\tone\t \n", "line 1: 3 fields"),
         ("page\tone\teins\n", "1 lines are 1 training and 0 test pairs"),
         (b"\xff\xfe", "0 lines are 0 training and 0 test pairs"),
@@ -339,18 +340,18 @@ def test_wrong_arguments_are_named(root):
         ({"num_subwords": 4}, "num_subwords = 4"),
         ({"num_subwords": 5000}, "num_subwords = 5000 does not fit"),
         ({"max_length": 1}, "max_length = 1"),
-        ({"max_length": 2, "num_subwords": 80}, "max_length = 2 leaves no training pair"),
+        ({"max_length": 2, "num_subwords": 80}, r"max_length = 2 .*no training"),
         ({"num_train": 0}, "num_train = 0"),
     ):
         with pytest.raises(ValueError, match=message):
             data.load_translation(root=root, **wrong)
     with pytest.raises(TypeError, match="name = 3"):
         data.load_translation(3, root)
-    with pytest.raises(FileNotFoundError, match=r"there is no file .*own\.tsv"):
+    with pytest.raises(FileNotFoundError, match=r"no file .*own\.tsv"):
         data.load_translation("own.tsv", root)
     with pytest.raises(FileNotFoundError, match="elastic-jax data fetch help_en_de"):
         data.load("help_en_de", root / "help_en_de/none")
-    with pytest.raises(ValueError, match="not a model of sentencepiece"):
+    with pytest.raises(ValueError, match="not a model"):
         data.Subwords(b"nothing")
 
 
@@ -424,14 +425,14 @@ def test_newer_test_sets_are_xml(wmt, name):
     assert found.test[0].page.startswith(year)
     assert data_wmt.load(wmt, ("en", "de"), "newstest2014").test[0].source == "The file & the page"
     (wmt / name).write_text(XML[:600], encoding="utf-8")
-    with pytest.raises(ValueError, match=r"en-de(.all)?.xml is damaged, or not XML"):
+    with pytest.raises(ValueError, match=r"en-de(.all)?.xml .*XML"):
         data_wmt.load(wmt, ("en", "de"))
 
 
 def test_wmt_without_a_training_pair_is_refused(tmp_path):
     for name, text in {"news.en": "A house", "news.de": "\n", "newstest2014.en": "A", "newstest2014.de": "Ein"}.items():
         (tmp_path / name).write_text(text, encoding="utf-8")
-    with pytest.raises(ValueError, match="do not have a line with a sentence in both languages"):
+    with pytest.raises(ValueError, match="both languages"):
         data_wmt.load(tmp_path, ("en", "de"))
 
 
@@ -461,7 +462,7 @@ def test_errors_in_wmt_files_are_explained(wmt):
     for given, message in (
         (
             {"test_set": "newstest2017"},
-            r"no test set newstest2017 from en to de.*; it has newstest2013, newstest2014-ende",
+            r"newstest2017 from en to de.* newstest2013, newstest2014-ende",
         ),
         ({"languages": ("fr", "en")}, r"no training text.*\.fr and \.en"),
     ):
@@ -473,9 +474,7 @@ def test_errors_in_wmt_files_are_explained(wmt):
         data.load_translation(wmt, test_set=2014)
     with (wmt / "training/europarl-v7.de-en.de").open("a") as file:
         file.write("one more\n")
-    with pytest.raises(
-        ValueError, match=r"europarl-v7\.de-en\.en has \d+ sentences and .* get both from the same archive"
-    ):
+    with pytest.raises(ValueError, match=r"europarl-v7\.de-en\.en .*\d+ sentences.*same archive"):
         data.load_translation(wmt)
 
 

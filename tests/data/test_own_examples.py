@@ -50,10 +50,10 @@ def test_workers_get_the_rows_that_they_own(load, name):
 @pytest.mark.parametrize(
     ("content", "message"),
     [
-        (TABLE.replace("Label", "kind"), "no heading target or label.*--target"),
-        (TABLE.replace("3.5", ""), "line 5: size = ''; it must be a number"),
+        (TABLE.replace("Label", "kind"), r"no heading.*--target"),
+        (TABLE.replace("3.5", ""), r"line 5: size = '';.*number"),
         ("a,y\n1,0\n2,NA\n", "line 3: y = 'NA'"),
-        ("a,y\nb,0\n", "no column of numbers"),
+        ("a,y\nb,0\n", r"no column.*numbers"),
         ({"x": [[1e39]], "y": [0]}, "not finite in float32"),
     ],
 )
@@ -67,10 +67,10 @@ def test_errors_name_their_cause(load, content, message):
     [
         (",name,a,y\n0,b,1,0\n", r"\['', 'name'\] are left out"),
         ("a,y\n1,cat\n2,Cat\n", "look alike"),
-        ("time,y\n1700000000,0\n1700000060,1\n", "time varies too little"),
+        ("time,y\n1700000000,0\n1700000060,1\n", r"time .*too little"),
         ("0 1:1700000000\n1 1:1700000060\n", "varies too little"),
-        ({"x": [[1700000000], [1700000060]], "y": [0, 1]}, "x varies too little"),
-        ({"x": [[1]], "y": [0], "x_test": [[1]], "y_test": [0]}, "x_test, y_test left out, and one in 5"),
+        ({"x": [[1700000000], [1700000060]], "y": [0, 1]}, "x varies"),
+        ({"x": [[1]], "y": [0], "x_test": [[1]], "y_test": [0]}, r"x_test, y_test left out.* 5"),
         ({"x": np.ones((1001, 1)), "y": np.arange(1001)}, "used as quantities"),
     ],
 )

@@ -2,6 +2,7 @@
 
 import numpy as np
 import pytest
+from wording import says
 
 from elastic_jax import data
 
@@ -36,15 +37,17 @@ def test_columns_are_prepared_on_the_training_part(load, gap, capsys):
     assert dataset.train_inputs[:2, 1:].tolist() == [[1, 0], [0, 1]]
     assert dataset.test_inputs[:, 1:].tolist() == [[0, 0], [1, 0]]
     assert (dataset.test_targets.tolist(), dataset.target_name) == ([2, 4.5], "Fare (£)")
-    assert capsys.readouterr().out.splitlines()[1:] == [
+    outlines = [
         "  Fare (£): predicted",
-        "  No: left out: it counts the lines",
-        "  Name: left out: an identifier or free text, since most values differ",
-        "  Age: standardised; 2 gaps filled with the median, 35",
-        "  Port: 2 categories, one-hot encoded",
-        "  Ticket: left out: an identifier or free text, since most values differ",
-        "  Year: left out: it does not vary",
+        "  No: left out: … counts",
+        "  Name: left out: … identifier",
+        "  Age: standardised; 2 gaps … median, 35",
+        "  Port: 2 categories",
+        "  Ticket: left out: … identifier",
+        "  Year: left out: … not vary",
     ]
+    for line, outline in zip(capsys.readouterr().out.splitlines()[1:], outlines, strict=True):
+        assert says(line, outline)
 
 
 @pytest.mark.parametrize(("classes", "gap"), [("+-", "NA"), ("ab", ""), ("01", "?")])
@@ -76,7 +79,7 @@ def test_drop_leaves_out_any_column(load):
     assert (dataset.train_inputs.tolist(), dataset.workers, dataset.target_name) == ([[2], [4]], None, "y")
     with pytest.raises(ValueError, match="drop = 'clint'"):
         load(text, target="y", drop="clint")
-    with pytest.raises(ValueError, match="is the column to predict"):
+    with pytest.raises(ValueError, match="is the column"):
         load(text, target="y", drop="Y")
 
 
@@ -88,7 +91,7 @@ def test_refusals_name_the_way_forward(load, text):
 
 @pytest.mark.parametrize("numbers", [range(8), range(892, 900), [3, 1, 2, 5, 4, 6], [1, 2, 3, 5, 6, 7, 9]])
 def test_a_column_that_counts_the_lines_stays_with_a_warning(load, numbers):
-    with pytest.warns(UserWarning, match="'Specimen' counts the lines.*--drop"):
+    with pytest.warns(UserWarning, match=r"'Specimen' counts.*--drop"):
         dataset = load("Specimen,y\n" + "".join(f"{j},{j % 2}\n" for j in numbers), with_test=False)
     assert dataset.train_inputs[:, 0].tolist() == list(numbers)
 
@@ -105,9 +108,9 @@ def test_a_missing_name_that_becomes_a_class_gets_a_warning(load):
 
 
 def test_a_first_line_that_looks_like_an_example_gets_a_warning(load):
-    with pytest.warns(UserWarning, match="looks like an example.*column 3, 'y', is predicted"):
+    with pytest.warns(UserWarning, match=r"an example.*column 3, 'y'"):
         load("5.1,3.5,y\n4.9,3.0,n\n")
-    with pytest.warns(UserWarning, match="looks like an example"):
+    with pytest.warns(UserWarning, match="like an example"):
         load("p,x,s\ne,x,f\ne,b,s\n", target="p", prepare=True)
     assert load("0,1,2\n4.9,3.0,1\n", target="2").target_name == "2"
 

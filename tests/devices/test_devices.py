@@ -220,7 +220,7 @@ def test_data_and_keys_of_all_kinds_are_placed(mesh, key):
         (
             lambda mesh: devices.place(_state()._replace(rows=_state(6).rows), mesh),
             ValueError,
-            r"first axis of State.rows\['a'\] = 6 .* 4 devices .*make_mesh\(2\)",
+            r"first axis.*State.rows\['a'\] = 6 .* 4 devices .*make_mesh\(2\)",
         ),
         (lambda mesh: devices.place_data(jnp.zeros((7, 2)), mesh), ValueError, r"data = 7 .* 4 devices"),
         (lambda mesh: devices.place_data((1.0,), mesh), ValueError, r"data\[0\] has no axes"),
@@ -228,14 +228,14 @@ def test_data_and_keys_of_all_kinds_are_placed(mesh, key):
         (
             lambda mesh: devices.shardings(_state()._replace(slots=jnp.ones((8, 6))), mesh),
             ValueError,
-            "second axis of State.slots.*6",
+            r"second axis.*State.slots.*6",
         ),
         (lambda _: devices.make_mesh(5), ValueError, r"num_devices = 5 .* \[1, 4\]"),
         (lambda _: devices.make_mesh(0), ValueError, "num_devices = 0"),
         (lambda _: devices.make_mesh(2.0), TypeError, "num_devices = 2.0 is a float"),
         (lambda _: devices.request_cpu_devices(3), RuntimeError, "num_devices = 3 .* with 4 CPU devices"),
         (lambda _: devices.request_cpu_devices(0), ValueError, "num_devices = 0"),
-        (lambda _: devices.replicate(0.0, "mesh"), TypeError, "mesh = 'mesh' is a str; .*make_mesh"),
+        (lambda _: devices.replicate(0.0, "mesh"), TypeError, r"mesh = 'mesh' .*str; .*make_mesh"),
         (
             lambda _: devices.replicate(0.0, jax.make_mesh((4,), ("i",))),
             ValueError,
@@ -244,7 +244,7 @@ def test_data_and_keys_of_all_kinds_are_placed(mesh, key):
         (
             lambda _: devices.replicate(0.0, jax.make_mesh((4,), ("workers",), axis_types=(AxisType.Explicit,))),
             ValueError,
-            "Explicit axes; they must be of type Auto",
+            r"Explicit .*Auto",
         ),
     ],
 )

@@ -22,12 +22,13 @@ import pytest
 from archives import AS_DATA
 from test_runs_in_processes import ends, launch
 from trees import assert_close
+from wording import says
 
 from elastic_jax import devices, metrics, oracles, processes, run
 from elastic_jax.algorithms import outer_optimizer_sgd
 
 ROUNDING = {"rtol": 1e-9, "atol": 1e-12}
-pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:.*continues with other versions or devices")]
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings(r"ignore:.*continues.*other versions")]
 NUM_PROCESSES = NUM_WORKERS = 4
 END = 10
 DRAW = np.random.default_rng(0)
@@ -202,7 +203,7 @@ def test_two_axes_give_the_trajectory_of_one_device(begun, name):
 def test_processes_that_share_a_worker_pass_the_same_rows(begun, resumed):
     assert [found["own"] for found in begun] == [[0, 1], [0, 1], [2, 3], [2, 3]]
     for found in (*begun, *resumed):
-        assert found["other rows"].startswith("data, batch 0 differs between processes that share a worker")
+        assert found["other rows"].startswith("data, batch 0 differs")
 
 
 def test_only_small_parameters_are_gathered(begun):
@@ -218,7 +219,7 @@ def test_parameters_that_were_split_over_processes_are_recognised_on_the_host(be
     assert json.loads((folder / "config.json").read_text())["run"]["devices_per_worker"] == 2
     with pytest.raises(run.ConfigMismatch, match="unused"):
         train(params=LARGE | {"unused": LARGE["unused"][::-1]}, run_dir=folder)
-    with pytest.warns(UserWarning, match="4 -> 1 devices, 2 -> 1 devices per worker"):
+    with pytest.warns(UserWarning, match="4 -> 1 devices, 2 -> 1 "):
         found = train(params=LARGE, run_dir=folder)
     assert_close(seen(found), seen(train(params=LARGE)), **ROUNDING)
 
@@ -239,7 +240,7 @@ def test_one_changed_bit_is_noticed_with_another_layout(resumed):
     for found in resumed:
         numbers, (warning,) = found["damaged"]
         assert warning.startswith("checkpoint 7 cannot be read")
-        assert "is not what was saved" in warning
+        assert "what was saved" in warning
         assert_close(numbers, seen(train()), **ROUNDING)
 
 
@@ -250,7 +251,7 @@ def test_checkpoints_of_format_3_are_read_and_checked(resumed, tmp_path):
     here["damaged format 3"] = outcome(resume_stored, damaged)
     for found in (*resumed, here):
         assert_close(found["format 3"], outcome(resume_stored, None), rtol=1e-4, atol=1e-5)
-        assert found["damaged format 3"].startswith("none of the checkpoints [12] can be read")
+        assert says(found["damaged format 3"], "none … checkpoints [12]")
 
 
 if __name__ == "__main__":

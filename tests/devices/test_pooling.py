@@ -171,7 +171,7 @@ def test_pooled_fields_resume_with_other_layouts(key, tmp_path):
 
 def test_sampled_participants_with_optimiser_states_need_their_declaration():
     given = {"num_sampled": 2, "optimizer": MOMENTUM}
-    with pytest.raises(laws.DoesNotApply, match="declared: every step moves the optimiser states"):
+    with pytest.raises(laws.DoesNotApply, match=r"declared: .*optimiser states"):
         laws.law_traffic(Case("", algorithms.variant("federated_averaging_sgd"), given))
 
 

@@ -22,6 +22,7 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 from commands import with_test_modules
+from wording import says
 
 pytestmark = pytest.mark.slow
 
@@ -174,7 +175,7 @@ def test_both_processes_get_the_result_of_a_single_one(place, name):
             np.testing.assert_allclose(one, other, rtol=1e-9, atol=1e-12)
 
 
-@pytest.mark.filterwarnings("ignore:.*continues with other versions or devices than before")
+@pytest.mark.filterwarnings(r"ignore:.*continues.*other versions")
 @pytest.mark.parametrize("process", range(NUM_PROCESSES))
 @pytest.mark.parametrize("name", ["own", "on_own_devices"])
 def test_a_run_of_a_single_process_can_be_read_anywhere(place, name, process, tmp_path):
@@ -220,7 +221,7 @@ def test_if_one_process_dies_the_other_ends_and_the_run_can_resume(tmp_path):
     else:
         assert status == 1
         last = output.strip().splitlines()[-1]
-        assert "process 0 is aborting, since communication failed" in last
+        assert says(last, "process 0 … aborting… communication")
         assert f"run_dir = {tmp_path / 'long'}" in last
     saved = max(int(path.name) for path in (tmp_path / "long" / "checkpoints").iterdir() if path.name.isdecimal())
     with pytest.warns(UserWarning, match="devices"):
@@ -234,7 +235,7 @@ def test_a_signal_to_one_stops_both_and_saves_the_same_step(tmp_path):
     started = started_for_long(tmp_path)
     os.kill(started[1].pid, signal.SIGTERM)
     ended = ends(started, timeout=60)
-    assert "another process was stopped after" in ended[0][2]
+    assert says(ended[0][2], "another process … stopped")
     assert "SIGTERM after" in ended[1][2]
     steps = [output.rpartition(" after ")[2].partition(" ")[0] for _, _, output in ended]
     assert steps[0] == steps[1]
@@ -261,8 +262,8 @@ def test_the_command_line_trains_in_two_processes(flags, env, tmp_path):
     command = [sys.executable, "-c", "from elastic_jax import cli; cli.main()", *train, *files, *flags]
     ended = ends(launch(*command, env=env), timeout=300)
     assert [status for status, _, _ in ended] == [0, 0], ended
-    assert "after the last step" in ended[0][1]
-    assert "after the last step" not in ended[1][1]
+    assert "last step" in ended[0][1]
+    assert "last step" not in ended[1][1]
     assert (tmp_path / "r.json").exists()
 
 

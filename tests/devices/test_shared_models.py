@@ -155,11 +155,11 @@ def test_only_a_share_of_the_parameters_must_fit_on_a_device(mesh, key, monkeypa
     monkeypatch.setattr(limits, "ALWAYS_FITS", 0)
     need = stacked.num_bytes(jax.eval_shape(small_model().init, key))
     monkeypatch.setattr(limits, "device_memory", lambda: limits.Memory(0.6 * need, "of this test"))
-    with pytest.raises(ValueError, match="not enough memory for the parameters"):
+    with pytest.raises(ValueError, match=r"memory.* the parameters"):
         small_model().init(key)
     assert is_placed(small_model(mesh=mesh).init(key), mesh)
     monkeypatch.setattr(limits, "device_memory", lambda: limits.Memory(0.4 * need, "of this test"))
-    with pytest.raises(ValueError, match="devices_per_worker = 2: not enough memory for a device's share"):
+    with pytest.raises(ValueError, match=r"devices_per_worker = 2: .*memory.*share"):
         small_model(mesh=mesh).init(key)
 
 

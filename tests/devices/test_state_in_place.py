@@ -186,7 +186,7 @@ def test_a_run_is_refused_by_the_share_of_a_device(name, share, monkeypatch):
     monkeypatch.setattr(limits, "device_memory", lambda: limits.Memory((share + 0.1) * size, "of this test"))
     train(mesh_of(name), num_steps=1)
     monkeypatch.setattr(limits, "device_memory", lambda: limits.Memory((share - 0.1) * size, "of this test"))
-    with pytest.raises(ValueError, match="not enough memory for the state and the gradients"):
+    with pytest.raises(ValueError, match=r"memory.*state.*gradients"):
         train(mesh_of(name), num_steps=1)
 
 

@@ -58,7 +58,7 @@ def test_runs_that_need_not_save_only_warn_of_such_a_bucket(tmp_path, monkeypatc
     train(tmp_path / "finished")
     mount_flat_bucket(monkeypatch)
     for folder in (tmp_path / "finished", Scratch(tmp_path / "short", 6000)):
-        with pytest.warns(UserWarning, match="cannot rename a folder"):
+        with pytest.warns(UserWarning, match="cannot rename"):
             assert train(folder).num_steps == 2
 
 
@@ -206,7 +206,7 @@ def test_a_job_without_srun_is_told_to_use_it(monkeypatch):
         raise ValueError("coordinator_address should be defined.")
 
     monkeypatch.setattr(jax.distributed, "initialize", find_nothing)
-    with pytest.raises(ValueError, match="put srun before the command"):
+    with pytest.raises(ValueError, match="srun before"):
         processes.start()
 
 

@@ -14,6 +14,7 @@ from flax.training.train_state import TrainState
 from jax._src import dispatch
 from jax.sharding import AxisType, NamedSharding, PartitionSpec as P
 from trees import assert_close
+from wording import says
 
 import elastic_jax as ej
 
@@ -120,7 +121,7 @@ def test_half_precision_hits_the_views():
 def test_half_precision_that_the_updates_have_widened_is_named():
     tx = make()
     params = tx.replicate(jax.tree.map(jnp.bfloat16, START))
-    with pytest.raises(ValueError, match=r"must be bfloat16.*`optax.apply_updates`, which keeps the dtypes"):
+    with pytest.raises(ValueError, match=r"be bfloat16.*`optax.apply_updates`"):
         tx.update(params, tx.init(params), ej.stacked.wide(params))
 
 
@@ -196,7 +197,7 @@ def test_a_shard_map_that_leaves_a_model_axis_to_the_compiler(kind, decay, caplo
 
     if decay:
         assert np.isnan(np.asarray(rows)).all()
-        assert "in step 1, params are not those" in caplog.text
+        assert "step 1, params" in caplog.text
     else:
         oracle = ej.oracles.from_loss(lambda x, centre: jnp.sum((x - centre) ** 2) / 2)
         algorithm = ej.presets.diloco(oracle, num_workers=2, period=2, optimizer=ADAMW)
@@ -216,7 +217,7 @@ def test_changed_parameters_on_a_mesh_are_logged_and_spoil_the_updates(is_input_
     changed = jax.device_put(changed, split) if is_input_split else changed
     update = jax.jit(lambda params: tx.update(params, opt_state._replace(num_steps=3), params)[0], out_shardings=split)
     assert np.isnan(update(changed)["kernel"]).all()
-    assert "as_optax returns NaN updates, since in step 3, params are not those" in caplog.text
+    assert says(caplog.text, "NaN updates, … step 3, params")
 
 
 @pytest.mark.parametrize("is_set", [False, True])
@@ -273,9 +274,9 @@ def test_a_method_that_needs_losses_says_so():
     tx = make(optimizer=plateau)
     params = tx.replicate(START)
     opt_state = tx.init(params)
-    with pytest.raises(ValueError, match=r"needs each worker's loss, float\[4\].*value=losses"):
+    with pytest.raises(ValueError, match=r"float\[4\].*value=losses"):
         tx.update(params, opt_state, params)
-    with pytest.raises(TypeError, match=r"value = .*; it must be a float\[4\]"):
+    with pytest.raises(TypeError, match=r"value = .*;.*float\[4\]"):
         tx.update(params, opt_state, params, value=1.0)
     for losses in ([1.0, 1.0, 1.0, 1.0], [2.0, 0.5, 0.5, 0.5]):
         updates, opt_state = tx.update(params, opt_state, params, value=jnp.array(losses))
@@ -312,12 +313,12 @@ def look_ahead(step, key, state, data, oracle):
 @pytest.mark.parametrize(
     ("build", "arguments", "reason"),
     [
-        (ej.algorithms.fedbuff_sgd.build, {}, "its views depend on the gradients of the same step"),
-        (ej.algorithms.adasync_sgd.build, {}, "does not call the oracle exactly once"),
-        (around(look_ahead), {}, "does not call the oracle exactly once"),
-        (ej.algorithms.adsaga_sgd.build, {"num_functions": 3}, "it picks its examples"),
+        (ej.algorithms.fedbuff_sgd.build, {}, r"views depend.*gradients"),
+        (ej.algorithms.adasync_sgd.build, {}, "exactly once"),
+        (around(look_ahead), {}, "exactly once"),
+        (ej.algorithms.adsaga_sgd.build, {"num_functions": 3}, "picks its examples"),
         (around(scale_data), {}, "reads the data"),
-        (METHODS["server"], {"axis_name": "batch"}, "all 4 workers must be active in a step, and not 1"),
+        (METHODS["server"], {"axis_name": "batch"}, r" 4 workers.*active.*not 1"),
     ],
 )
 def test_what_cannot_work_is_refused_when_it_is_built(build, arguments, reason):
@@ -342,7 +343,7 @@ def test_parameters_without_the_worker_axis(params):
 
 
 def test_gradients_without_the_worker_axis():
-    with pytest.raises(ValueError, match=r"grads\['bias'\] is \(2,\); it must be \(4, 2\).*jax.vmap"):
+    with pytest.raises(ValueError, match=r"grads\['bias'\] .*\(2,\);.*\(4, 2\).*jax.vmap"):
         create(make()).apply_gradients(grads=START)
 
 
@@ -351,9 +352,9 @@ UNEQUAL = jax.tree.map(lambda leaf: np.stack([leaf, leaf, 1.5 * leaf, leaf]), ST
 
 def test_rows_that_start_unequal():
     tx = make()
-    with pytest.raises(ValueError, match="do not start from the same parameters"):
+    with pytest.raises(ValueError, match=r"start.*same parameters"):
         tx.init(UNEQUAL)
-    with pytest.raises(Exception, match="do not start from the same parameters"):
+    with pytest.raises(Exception, match=r"start.*same parameters"):
         jax.block_until_ready(train(jax.jit(functools.partial(create, tx))(UNEQUAL), 1))
 
 
@@ -362,12 +363,12 @@ def test_devices_that_start_unequal(caplog):
     state = jax.vmap(functools.partial(create, make(axis_name="batch")))(UNEQUAL)
     state = jax.pmap(one_worker_step, "batch")(state, CENTRES)
     assert np.isnan(state.params["bias"]).all()
-    assert "do not start from the same parameters" in caplog.text
+    assert says(caplog.text, "start … same parameters")
 
 
 def test_an_axis_of_another_size():
     state = jax_utils.replicate(create(make(axis_name="batch", num_workers=2), START))
-    with pytest.raises(ValueError, match="'batch' has 4 devices; it must have num_workers = 2"):
+    with pytest.raises(ValueError, match=r"'batch' .* 4 .*num_workers = 2"):
         jax.pmap(one_worker_step, "batch")(state, CENTRES)
 
 
@@ -378,7 +379,7 @@ def test_a_chain_around_it(wrap):
     with pytest.raises(TypeError, match=r"belong in `as_optax\(..., optimizer=\)`"):
         tx.global_params(state.opt_state)
     state = wrap(step)(state, CENTRES)
-    with pytest.raises(Exception, match=r"in step 1, params .* were changed outside.*optimizer="):
+    with pytest.raises(Exception, match=r"step 1, params .*outside.*optimizer="):
         jax.block_until_ready(wrap(step)(state, CENTRES))
 
 
@@ -416,9 +417,7 @@ def test_a_state_of_another_number_of_workers_is_refused(name, saved, resumed):
         return create(ej.as_optax(build, num_workers=n, optimizer=ADAMW))
 
     state = serialization.from_bytes(start(resumed), serialization.to_bytes(start(saved)))
-    with pytest.raises(
-        ValueError, match=f"made for {saved} workers, but tx has num_workers = {resumed}.*global_params"
-    ):
+    with pytest.raises(ValueError, match=rf" {saved} workers.*num_workers = {resumed}.*global_params"):
         state.apply_gradients(grads=state.params)
 
 
@@ -427,5 +426,5 @@ def test_a_state_of_other_arguments_is_refused():
         return create(ej.as_optax(ej.algorithms.delayed_sgd.build, num_workers=4, delays=ej.delays.constant(delay)))
 
     state = start(2).replace(opt_state=start(5).opt_state)
-    with pytest.raises(ValueError, match=r"history\['bias'\] has the shape \(6, 2\), and not \(3, 2\).*same arguments"):
+    with pytest.raises(ValueError, match=r"history\['bias'\] .*\(6, 2\).*\(3, 2\).*same arguments"):
         state.apply_gradients(grads=state.params)

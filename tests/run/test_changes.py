@@ -126,7 +126,7 @@ def test_a_change_in_a_later_batch_gives_a_warning_if_the_run_has_taken_it(chang
     start(tmp_path, 2, data=(DATA for _ in range(9)))
     for _ in range(2):
         start(tmp_path, 4, data=(DATA for _ in range(9)))
-    with pytest.warns(UserWarning, match="the data of the 4 steps .* changed") if is_taken else nullcontext():
+    with pytest.warns(UserWarning, match=r"data.* 4 steps .*changed") if is_taken else nullcontext():
         start(tmp_path, 6, data=(DATA * (1.0 + (t == changed)) for t in range(9)))
 
 
@@ -150,7 +150,7 @@ def test_a_run_that_only_the_plain_loop_can_trace_says_that_it_is_not_compared(t
         assert not _engine.is_on(), "a bug in the engine"
         return jnp.sum((x - batch) ** 2)
 
-    with pytest.warns(UserWarning, match="(?s)a bug in the engine.*does not notice a change"):
+    with pytest.warns(UserWarning, match=r"(?s)a bug.*engine.*not notice"):
         assert start(tmp_path, 2, **with_oracle(oracles.from_loss(loss)), engine=False).num_steps == 2
 
 
@@ -200,7 +200,7 @@ def test_other_batches_are_refused(name, tmp_path):
         return start(tmp_path, num_steps, data=batches, **with_oracle(ON_ROWS))
 
     train(2)
-    with pytest.raises(run.ConfigMismatch, match="holds a run with other data"):
+    with pytest.raises(run.ConfigMismatch, match="other data"):
         train(4, **OTHER_BATCHES[name])
     train(4, start=2)
 

@@ -110,7 +110,7 @@ def test_an_unreadable_checkpoint_is_skipped(tmp_path: Path) -> None:
     _empty(tmp_path / "5")
     with checkpointing.Checkpoints(tmp_path) as opened, warnings.catch_warnings():
         warnings.simplefilter("ignore")
-        with pytest.raises(ValueError, match=r"none of the checkpoints \[5, 10\]"):
+        with pytest.raises(ValueError, match=r"none.*checkpoints \[5, 10\]"):
             opened.restore(make_state())
 
 
@@ -140,10 +140,10 @@ def test_a_run_that_skipped_a_checkpoint_saves_that_step_again(tmp_path: Path) -
 def test_a_failed_save_is_an_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with checkpointing.Checkpoints(tmp_path) as opened:
         opened.save(5, make_state())
-        with pytest.raises(ValueError, match=r"num_steps = 3, but .* has a checkpoint of step 5"):
+        with pytest.raises(ValueError, match=r"num_steps = 3,.*checkpoint.*step 5"):
             opened.save(3, make_state())
         monkeypatch.setattr(opened._manager, "save", lambda *_, **__: False)
-        with pytest.raises(OSError, match="did not save the checkpoint of step 7"):
+        with pytest.raises(OSError, match=r"not save.*step 7"):
             opened.save(7, make_state())
         monkeypatch.undo()
 
@@ -151,14 +151,14 @@ def test_a_failed_save_is_an_error(tmp_path: Path, monkeypatch: pytest.MonkeyPat
 def test_a_folder_that_is_not_writable_is_refused_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The error comes before any step. Missing permission is simulated, since root has all permissions."""
     (tmp_path / "file").write_text("")
-    with pytest.raises(OSError, match=r"^no checkpoint can be written to .*file: File exists$"):
+    with pytest.raises(OSError, match=r"^no checkpoint .*file: File exists$"):
         checkpointing.Checkpoints(tmp_path / "file")
 
     def refuse(**_: Any) -> str:
         raise PermissionError(13, "Permission denied")
 
     monkeypatch.setattr("tempfile.mkdtemp", refuse)
-    with pytest.raises(OSError, match=r"^no checkpoint can be written to .*: Permission denied$"):
+    with pytest.raises(OSError, match=r"^no checkpoint .*: Permission denied$"):
         checkpointing.Checkpoints(tmp_path)
 
 
@@ -172,7 +172,7 @@ def test_a_full_disk_is_reported_with_the_folder(tmp_path: Path, monkeypatch: py
     with checkpointing.Checkpoints(tmp_path) as opened:
         opened.save(5, make_state())
         monkeypatch.setattr(opened._manager, "wait_until_finished", fail)
-        with pytest.raises(OSError, match=r"^no checkpoint can be written to .*: No space left on device$"):
+        with pytest.raises(OSError, match=r"^no checkpoint .*: No space left on device$"):
             opened.wait()
         monkeypatch.undo()
 

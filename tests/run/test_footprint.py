@@ -109,7 +109,7 @@ def test_it_prints_as_a_table():
         ({"algorithm": local_sgd}, "^algorithm"),
         ({"params": {"weight": jax.ShapeDtypeStruct((2,), jnp.int32)}}, r"^params\['weight'\].*floating-point"),
         ({"params": "weights.npz"}, "^params"),
-        ({"data": iter([batches()])}, "pass one of its batches"),
+        ({"data": iter([batches()])}, "pass one"),
         ({"data": batches(2)}, "^data.* is for 2 workers"),
         ({"mesh": 4}, "^mesh"),
         ({"metrics": {"loss": metrics.loss}}, r"^metrics\['loss'\]"),

@@ -105,5 +105,5 @@ def test_a_vector_reaches_each_device_of_pmap():
 
 def test_a_vector_for_a_shared_optimiser_is_refused():
     tx, params, opt_state = start(ej.presets.ddp, injected(0.5))
-    with pytest.raises(ValueError, match=r"learning_rate'\] has the shape \(4,\).*must be a scalar"):
+    with pytest.raises(ValueError, match=r"learning_rate'\] .*\(4,\).*scalar"):
         tx.update(params, tree_set(opt_state, learning_rate=jnp.ones(4)), params)

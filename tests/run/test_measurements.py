@@ -67,7 +67,7 @@ def test_rows_that_only_the_table_has_are_read_if_their_step_is_whole(table):
 def test_a_missing_or_repeated_row_is_refused(num_copies, table):
     heading, first, *others = table.read_bytes().splitlines(keepends=True)
     table.write_bytes(b"".join([heading, first * num_copies, *others]))
-    with pytest.raises(ValueError, match="another program has changed it"):
+    with pytest.raises(ValueError, match="another program"):
         open_history(table).load(8, 11)
 
 

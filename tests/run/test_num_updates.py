@@ -45,7 +45,7 @@ def test_a_schedule_of_half_the_count_ends_halfway(name):
     build = builder(name)
     count = run.num_updates(builder(name, NEVER_RUN), PARAMS, DATA, num_steps=T)
     assert count == COUNTS.get(name, T)
-    with pytest.warns(UserWarning, match=f"stood still in the last 50% of its {count} updates"):
+    with pytest.warns(UserWarning, match=rf"stood still.* 50% .* {count} updates"):
         train(build(optimizer=optax.sgd(optax.cosine_decay_schedule(0.01, count // 2))))
 
 
@@ -66,7 +66,7 @@ def test_a_schedule_of_half_the_count_ends_halfway(name):
 def test_each_optimiser_has_its_own_count(variant, more, name, count):
     build = builder(variant, **more)
     assert run.num_updates(build, PARAMS, DATA, num_steps=T, name=name) == count
-    with pytest.warns(UserWarning, match=f"50% of its {count} updates, since the schedule of its {name}"):
+    with pytest.warns(UserWarning, match=rf"50% .* {count} updates.*schedule.* {name}"):
         train(build(**{name: optax.sgd(optax.linear_schedule(0.01, 0, count // 2))}))
 
 

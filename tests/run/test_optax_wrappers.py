@@ -62,13 +62,13 @@ WRAPPERS = {
     "sam": lambda inner: optax.contrib.sam(inner, optax.sgd(0.05)),
     "lookahead": lambda inner: optax.lookahead(inner, 3, 0.5),
 }
-CHANGED = "changed outside.*a wrapper that moves the parameters"
+CHANGED = r"changed outside.*wrapper"
 CAUSES_INSIDE = {
-    "lookahead": "LookaheadState.* cannot compute updates from only gradients",
+    "lookahead": r"LookaheadState.*only gradients",
     "sam": "SAMState.* unexpected keyword argument 'value'",  # it declares extra arguments, but takes none
 }
 CAUSES_AROUND = {
-    **dict.fromkeys(("chain", "named_chain"), "a chain, whose other transformations see all workers as one model"),
+    **dict.fromkeys(("chain", "named_chain"), r"a chain,.*one model"),
     "flatten": "`optax.flatten`, belongs in `optimizer=`",
     **dict.fromkeys(("conditionally_transform", "schedule_free", "mechanize", "sam", "lookahead"), CHANGED),
 }

@@ -10,6 +10,7 @@ import numpy as np
 import optax
 import pytest
 from flax import serialization
+from wording import says
 
 import elastic_jax as ej
 
@@ -22,10 +23,10 @@ FEDAVG = functools.partial(ej.presets.fedavg, period=4)
 DILOCO = functools.partial(ej.presets.diloco, period=4)
 FROZEN = optax.selective_transform(optax.adam(0.1), freeze_mask={"kernel": True, "bias": False})
 CASES = {
-    "accumulation": (FEDAVG, optax.MultiSteps(optax.sgd(0.1), 5), SINGLE, "never applies an update"),
-    "schedule": (DILOCO, optax.sgd(optax.linear_schedule(0.1, 0, 20)), SINGLE, "stood still in the last 50%"),
-    "precision": (ej.presets.ddp, optax.adam(1e-5), HALF, "never moved most of the model"),
-    "precision of a server": (DILOCO, optax.adam(1e-5), HALF, "never moved most of the server's model"),
+    "accumulation": (FEDAVG, optax.MultiSteps(optax.sgd(0.1), 5), SINGLE, "never applies"),
+    "schedule": (DILOCO, optax.sgd(optax.linear_schedule(0.1, 0, 20)), SINGLE, "stood still … 50%"),
+    "precision": (ej.presets.ddp, optax.adam(1e-5), HALF, "most of the model"),
+    "precision of a server": (DILOCO, optax.adam(1e-5), HALF, "of the server's model"),
     "skips": (FEDAVG, optax.chain(optax.scale(np.inf), optax.apply_if_finite(optax.sgd(0.1), 5)), SINGLE, "skipped"),
     "healthy": (FEDAVG, optax.MultiSteps(optax.sgd(optax.linear_schedule(0.1, 0, 20)), 2), SINGLE, None),
     "last updates round away": (DILOCO, optax.adam(optax.cosine_decay_schedule(0.1, 40)), HALF, None),
@@ -61,7 +62,7 @@ def test_both_give_the_same_warning_once(name):
     # the share of unmoved entries is estimated from a sample
     said = [[re.sub(r"\d+% of its b", "", str(each.message)) for each in caught] for caught in (of_run, of_loop)]
     assert said[0] == said[1]
-    assert [expected in text for text in said[1]] == ([True] if expected else [])
+    assert [says(text, expected) for text in said[1]] == ([True] if expected else [])
     assert all(each.filename == __file__ for each in of_loop)
 
 

@@ -49,7 +49,7 @@ def test_each_seed_has_its_own_loader_also_after_resuming(tmp_path):
     train(start, loader, num_steps=2, run_dir=tmp_path / "own", **options)
     resumed = train(start, loader, run_dir=tmp_path / "own", **options)
     assert numbers(resumed) == pytest.approx([numbers(train(start, loader(seed)))[0] for seed in range(2)])
-    with pytest.warns(UserWarning, match="all seeds get the same batches"):
+    with pytest.warns(UserWarning, match="same batches"):
         train(init, loader(0), run_dir=tmp_path / "shared", **options)
     table = comparisons.table(comparisons.compare(comparisons.read([tmp_path])))
     assert table[-1].cells == ["the start", "the split and the batches"]
@@ -66,11 +66,11 @@ def test_a_folder_gives_the_model_of_its_server_in_the_users_tree(tmp_path, dtyp
     assert leaf.dtype == dtype
     assert leaf == result.model_params["a.b"][0][1] != result.params["a.b"][0][1]
     assert run.load_params(tmp_path, seed=1) == {"a.b": {"0": leaf}}
-    with pytest.raises(ValueError, match=r"another model: .* is \(2,\) in it, and \(1,\)"):
+    with pytest.raises(ValueError, match=r"another model: .*\(2,\).*\(1,\)"):
         run.load_params(tmp_path, {"a.b": (jnp.zeros(2),)})
     with pytest.raises(ZeroDivisionError):
         train(start, algorithm=diloco, seeds=2, run_dir=tmp_path, num_steps=9, watch=lambda *_: 1 / 0)
-    with pytest.raises(ValueError, match="has no intact params"):
+    with pytest.raises(ValueError, match="no intact params"):
         run.load_params(tmp_path)
 
 

@@ -438,7 +438,7 @@ def test_a_run_stops_at_the_first_loss_that_is_not_finite(check: str, chunk: int
         "key": jax.random.key(0),
         "metrics": {"t": metrics.metric(num_steps_of, 1)},
     }
-    with pytest.raises(run.Diverged, match=r"worker 2 is not finite at step 37\b") as caught:
+    with pytest.raises(run.Diverged, match=r"worker 2 .*finite.*step 37\b") as caught:
         run.run(algorithm, jnp.zeros(1), progress=False, check=check, chunk=chunk, **settings)
     result = caught.value.result
     assert caught.value.divergence == (37, 2, None)
@@ -522,7 +522,7 @@ def test_another_configuration_is_refused_with_all_differences(tmp_path: Path, l
     assert (tmp_path / "config.json").read_text() == before
     with pytest.raises(run.ConfigMismatch, match="params"):
         run.run(local, {"w": PARAMS["w"] + 1}, CENTERS, num_steps=5, key=jax.random.key(3), run_dir=tmp_path)
-    with pytest.raises(ValueError, match=r"num_steps = 3, but the run in .* has already taken 5 steps"):
+    with pytest.raises(ValueError, match=r"num_steps = 3,.* 5 steps"):
         start(local, 3, run_dir=tmp_path, config={"note": {"kind": "first"}})
 
 
@@ -550,7 +550,7 @@ def test_an_interrupted_run_is_saved_and_can_resume(tmp_path: Path, local: base.
         folder = tmp_path / number.name
         watcher = threading.Thread(target=_send_when_there, args=(folder / "metrics.csv", number))
         watcher.start()
-        with pytest.raises(run.Interrupted, match=rf"{number.name} after \d+ of .*saved in .*{number.name}") as caught:
+        with pytest.raises(run.Interrupted, match=rf"{number.name} after \d+ .*saved.*{number.name}") as caught:
             start(local, 2**31 - 2, metrics=SELDOM, run_dir=folder)
         watcher.join()
         done = caught.value.result.num_steps

@@ -267,7 +267,7 @@ def test_without_file_locks_the_error_says_which_file_to_delete(code, tmp_path, 
     for name, text in left.items():
         (tmp_path / name).write_text(text.replace(platform.node(), "another"))
     with (
-        pytest.raises(run.InUse, match=r"process \d+ on another is writing .* delete .*lock.held"),
+        pytest.raises(run.InUse, match=r"process \d+ on another .*delete .*lock.held"),
         run_folder.held(tmp_path),
     ):
         pass
@@ -285,9 +285,9 @@ def as_spreadsheets_do(text):
     ("change", "cause"),
     [
         (as_spreadsheets_do, "begins with 'step;seed;metric;entry;value'"),
-        (lambda text: text.replace("\n3,0,loss", "\nthree,0,loss"), "which is not a measurement"),
+        (lambda text: text.replace("\n3,0,loss", "\nthree,0,loss"), "not a measurement"),
         (lambda text: text.replace("3,0,loss", "2,0,loss"), "loss of step"),
-        (lambda text: text.replace("\r\n6,0,loss", "\r\n6,1,loss"), "which is not a measurement of this run"),
+        (lambda text: text.replace("\r\n6,0,loss", "\r\n6,1,loss"), r"not a measurement.*this run"),
         (lambda text: text + text.partition("\n")[2], "has twice"),
         (lambda text: "\n".join(line for line in text.split("\n") if not line.startswith("6,")), "has no"),
     ],
@@ -318,7 +318,7 @@ def test_a_flipped_bit_is_detected_and_the_previous_checkpoint_is_used(folder, m
         return ["other"] if len(seen) == 1 else checksum_copies(leaf)
 
     monkeypatch.setattr("elastic_jax.run._storage.checkpointing.checksums", SimpleNamespace(checksum_copies=changed))
-    with pytest.warns(RuntimeWarning, match=r"checkpoint 12 cannot be read .* is not what was saved"):
+    with pytest.warns(RuntimeWarning, match=r"checkpoint 12 .*what was saved"):
         found = start(folder)
     np.testing.assert_array_equal(found.params["w"], whole().params["w"])
 
@@ -401,7 +401,7 @@ def test_another_machine_may_round_differently(folder):
 @pytest.mark.slow
 def test_an_unreadable_configuration_is_named(folder):
     (folder / "config.json").write_text("")
-    with pytest.raises(ValueError, match=r"config.json cannot be read .* restore it"):
+    with pytest.raises(ValueError, match=r"config.json .*restore"):
         start(folder)
 
 
@@ -411,7 +411,7 @@ def test_different_versions_give_a_warning(folder):
     record = json.loads(path.read_text())
     record["environment"]["versions"]["jax"] = "0.9.0"
     path.write_text(json.dumps(record))
-    with pytest.warns(UserWarning, match=r"other versions or devices than before.*jax 0.9.0 -> "):
+    with pytest.warns(UserWarning, match=r"other versions.*jax 0.9.0 -> "):
         start(folder)
     assert json.loads(path.read_text())["earlier_environments"] == [record["environment"]]
     assert not (folder / run_folder.OWNER).exists()

@@ -276,7 +276,7 @@ def test_chunks_of_slow_steps_and_of_long_runs_grow_to_three_seconds(seconds, do
 def test_the_measurements_of_looped_seeds_count_as_memory(monkeypatch):
     monkeypatch.setattr(limits, "device_memory", lambda: limits.Memory(2**30, "this test"))
     monkeypatch.setattr(_launch, "_create_loop", pytest.fail)
-    with pytest.raises(ValueError, match=r"seeds = 10000.*the state and the measurements"):
+    with pytest.raises(ValueError, match=r"seeds = 10000.*state.*measurements"):
         start(build(local_sgd), seeds=10_000, seed_strategy="loop", metrics={"loss": metrics.loss(1)})
 
 

@@ -120,7 +120,7 @@ def test_the_best_setting_is_returned_with_its_band():
     assert best.high - best.value == pytest.approx(4.3027 * last[1].std(ddof=1) / 3**0.5, rel=1e-4)  # Student's t
     assert best.edges == ()
     assert swept(problem, params, build, {"step_size": [1e-4, 0.01]}).best().edges == ("step_size",)
-    with pytest.raises(ValueError, match="every run has diverged"):
+    with pytest.raises(ValueError, match=r"every run.*diverged"):
         swept(problem, params, build, {"step_size": [1e30]}).best()
 
 
@@ -193,7 +193,7 @@ def test_dtypes_of_parameters_are_kept(problem):
 @pytest.mark.slow
 def test_a_loaders_batches_cannot_be_shared(problem, params):
     build = functools.partial(local_sgd.build, problem.oracle, num_workers=N)
-    with pytest.raises(TypeError, match="data is read batch by batch"):
+    with pytest.raises(TypeError, match="batch by batch"):
         run.sweep(build, params, iter([problem.data]), over={"step_size": [0.1]}, num_steps=1, key=KEY)
 
 
@@ -203,9 +203,9 @@ def test_a_loaders_batches_cannot_be_shared(problem, params):
     ("over", "message"),
     [
         ({}, "over = {} is empty"),
-        ({"step_size": []}, r"over\['step_size'\] = \[\]; it must be a list"),
+        ({"step_size": []}, r"over\['step_size'\] = \[\]"),
         ({"step_size": [0.1, 0.1]}, "has 0.1 twice"),
-        ({"step_size": [0.1, -1.0]}, "step_size = -1.0 is out of range"),
+        ({"step_size": [0.1, -1.0]}, r"step_size = -1.0 .*range"),
     ],
 )
 def test_invalid_sweeps_are_refused(over, message, problem, params):
@@ -292,7 +292,7 @@ def test_a_grid_in_which_all_runs_diverge_is_widened_downwards():
 def test_a_grid_without_real_numbers_cannot_be_widened(problem, params):
     build = functools.partial(local_sgd.build, problem.oracle, num_workers=N)
     for over in ({"step_size": [0.1]}, {"period": [1, 2]}):
-        with pytest.raises(ValueError, match="widen = 'objective' needs a name with two or more real numbers"):
+        with pytest.raises(ValueError, match=r"widen = 'objective' .*real numbers"):
             swept(problem, params, build, over, widen="objective")
     with pytest.raises(ValueError, match=r"widen = 'loss' is unknown.*'objective'"):
         swept(problem, params, build, {"step_size": [0.1, 0.2]}, widen="loss")

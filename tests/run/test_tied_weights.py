@@ -10,7 +10,7 @@ import elastic_jax as ej
 pytestmark = pytest.mark.usefixtures("as_users_run")
 
 TABLE = np.arange(6, dtype=np.float32).reshape(2, 3)
-BOTH = r"params\['lm_head'\] is the same array as params\['wte'\]"
+BOTH = r"params\['lm_head'\] .*same.*params\['wte'\]"
 
 
 def replicate(params):

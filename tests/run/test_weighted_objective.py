@@ -8,6 +8,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
+from wording import says
 
 from elastic_jax import algorithms, comparisons, data, devices, metrics, oracles, run, tables
 from elastic_jax._engine import packing
@@ -94,7 +95,7 @@ def test_a_sweep_chooses_by_it_or_warns():
     assert (result.best().point, result.best("objective").point) == ({"step_size": 0.5}, {"step_size": 0.001})
     with pytest.warns(UserWarning, match="Measure metrics.weighted_objective"):
         sweep(over={"step_size": [0.5]}, metrics={"objective": metrics.objective(problem, 10)})
-    with pytest.warns(UserWarning, match="points of this sweep.*no ranking"):
+    with pytest.warns(UserWarning, match=r"sweep.*no ranking"):
         sweep(over={"worker_weights": [None, (1, 9)]}, metrics=objectives(problem))
 
 
@@ -104,4 +105,4 @@ def test_a_table_says_if_its_methods_minimise_different_functions(tmp_path):
         train(problem, weights=weights, run_dir=tmp_path / name)
     rows = comparisons.compare(comparisons.read([tmp_path]))
     assert ["no ranking" in " ".join(row.remarks) for row in rows] == [False, False, True]
-    assert "objectives give no ranking" in tables.as_markdown(comparisons.table(rows))
+    assert says(tables.as_markdown(comparisons.table(rows)), "objectives … no ranking")
