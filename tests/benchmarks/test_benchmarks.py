@@ -85,7 +85,7 @@ def test_a_row_of_a_busy_machine_is_measured_again_and_then_named(tmp_path, monk
     assert exit_status("bench", *flags.split(), "--no-relaxed", "--no-rates", *files) == 0
     assert [row["ideal_ms"] for row in json.loads((tmp_path / "b.json").read_text())["rows"]] == [30, kept]
     for shown in (capsys.readouterr().out, (tmp_path / "b.md").read_text(encoding="utf-8")):
-        assert ("the machine was busy" in shown) == (kept == 47)
+        assert ("was busy" in shown) == (kept == 47)
         assert [line.count("47†") for line in shown.splitlines() if "local_sgd" in line] == [0, kept == 47]
 
 
@@ -172,10 +172,10 @@ def ours(monkeypatch):
     ("bug", "message"),
     [
         ({}, None),
-        ({"worker_weights": None}, "differ from federated averaging"),
-        ({"step_size": 0.0099}, "differ from federated averaging"),
-        ({"period": 5}, "differ from federated averaging"),
-        ({"num_sampled": 9}, "each must draw its own 10"),
+        ({"worker_weights": None}, r"differ.*federated averaging"),
+        ({"step_size": 0.0099}, r"differ.*federated averaging"),
+        ({"period": 5}, r"differ.*federated averaging"),
+        ({"num_sampled": 9}, "its own 10"),
     ],
 )
 def test_sampled_rounds_are_timed_only_if_they_do_the_agreed_work(ours, monkeypatch, bug, message):

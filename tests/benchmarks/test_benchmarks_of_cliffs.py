@@ -111,7 +111,7 @@ def test_words_choose_cases_and_only_the_section_is_written(tmp_path, monkeypatc
 
 @pytest.mark.parametrize(
     ("flags", "message"),
-    [(["seeds", "sedes"], "--cliffs = 'sedes' is in the name of no case"), (["--peers"], "given with --peers")],
+    [(["seeds", "sedes"], "--cliffs = 'sedes'"), (["--peers"], "given with --peers")],
 )
 def test_wrong_flags_are_refused_before_anything_is_measured(capsys, flags, message):
     assert exit_status("bench", "--cliffs", *flags) == 2

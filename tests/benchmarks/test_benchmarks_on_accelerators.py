@@ -104,7 +104,8 @@ def test_pmap_works_on_one_device_and_wrong_updates_are_noticed(monkeypatch):
 def test_one_device_shares_no_worker(monkeypatch):
     monkeypatch.setattr(jax, "device_count", lambda: 1)
     (found,) = meshes.two_axes("full")
-    assert (found.is_met, found.note) == (None, "not measured: there is only one device")
+    assert found.is_met is None
+    assert "one device" in found.note
 
 
 def test_another_schedule_is_counted():

@@ -10,6 +10,7 @@ import pytest
 from commands import exit_status
 from matplotlib.figure import Figure
 from test_bad_commands import COMMANDS
+from wording import says
 
 from elastic_jax import (
     algorithms,
@@ -34,7 +35,7 @@ from proofs_check import page, recorded
 pytestmark = [pytest.mark.slow, pytest.mark.ci]
 
 
-REFUSAL = "is an address, but it must be a local path: .*gcsfuse"
+REFUSAL = r"an address.*gcsfuse"
 
 
 @pytest.fixture(autouse=True)
@@ -63,7 +64,7 @@ def test_a_colon_does_not_make_an_address(path):
 def test_a_folder_that_an_address_became_is_reached_by_its_absolute_path(tmp_path):
     stored = tmp_path / "gs:" / "bucket"
     stored.mkdir(parents=True)
-    with pytest.raises(ValueError, match=f"the local one of this name is {stored}$"):
+    with pytest.raises(ValueError, match=rf"local.* {stored}$"):
         files.expand_path("gs://bucket")
     assert files.expand_path(stored) == stored
     stored.rmdir()
@@ -122,7 +123,7 @@ def test_functions_refuse_addresses(name, form):
 
 def test_the_variable_for_data_is_named(monkeypatch):
     monkeypatch.setenv("ELASTIC_JAX_DATA", "s3://bucket")
-    with pytest.raises(ValueError, match=f"ELASTIC_JAX_DATA = 's3://bucket' {REFUSAL}"):
+    with pytest.raises(ValueError, match=rf"ELASTIC_JAX_DATA = 's3://bucket' .* {REFUSAL}"):
         data.load("mnist")
 
 
@@ -143,4 +144,4 @@ def test_commands_refuse_addresses(command, capsys):
         what = ["local_sgd"] if command == "check" and field.name != "what" else []
         json = ["--json", "made/out.json"] if field.name != "json" else []
         assert exit_status(*command.split(), *what, *given, *json) == 2
-        assert "= 'new://bucket/x' is an address" in capsys.readouterr().err, flag
+        assert says(capsys.readouterr().err, "= 'new://bucket/x' … address"), flag

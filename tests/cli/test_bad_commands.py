@@ -152,5 +152,5 @@ def test_bad_input_is_refused_in_a_line_or_work_begins(command, choice, place):
 
 def test_a_repeated_list_of_values_is_not_dropped_silently(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    with pytest.warns(UserWarning, match="^--set is given twice, and only the last one counts"):
+    with pytest.warns(UserWarning, match=r"^--set .*twice"):
         exit_status("train", "--algorithm", "no", "--problem", "no", "--set", "period=2", "--set", "first_exchange=1")

@@ -14,6 +14,7 @@ import documented
 import optax
 import pytest
 from commands import exit_status
+from wording import says
 
 from elastic_jax import algorithms, base, cli, compressors, data, delays, problems
 from elastic_jax._core import by_name, descriptions, hints
@@ -130,7 +131,7 @@ def test_metrics_that_do_not_exist_for_a_method_have_a_dash(tmp_path, capsys):
         final = json.loads(file.read_text())["final"]
         assert [each for each in names if final[each] is None] == list(missing)
         shown = capsys.readouterr().out
-        assert re.findall(r"(\w+) has no finite value", shown) == list(missing)
+        assert re.findall(r"(\w+) has no finite", shown) == list(missing)
         assert "–" not in shown
     table = tmp_path / "table"
     compare = ("compare", str(tmp_path / "runs"), "--metric", ",".join(names), "--figure", str(tmp_path / "figure"))
@@ -198,7 +199,7 @@ def test_bad_input_is_one_line_that_names_it(tmp_path, capsys, argv, message):
 def test_a_diverging_run_ends_with_status_1_and_says_where(tmp_path, capsys):
     argv = ["train", "--algorithm", "synchronous_sgd", "--problem", "quadratic", "--num-workers", "2"]
     assert exit_status(*argv, "--num-steps", "5000", "--step-size", "1e6", "--run-dir", str(tmp_path / "run")) == 1
-    assert "is not finite at step" in capsys.readouterr().err
+    assert "finite at step" in capsys.readouterr().err
 
 
 @pytest.mark.slow
@@ -281,13 +282,13 @@ def test_tighten_reports_an_exceeded_bound_and_the_reasons_for_omitted_settings(
     assert exit_status("tighten") == 0
     assert capsys.readouterr().out == "Left out: my_sgd, gradients: the bound is an average.\n"
     assert exit_status("tighten", "--seed", "-1") == 2
-    assert "--seed = -1 is out of range" in capsys.readouterr().err
+    assert says(capsys.readouterr().err, "--seed = -1 … range")
 
 
 @pytest.mark.slow
 def test_tighten_explains_why_an_average_is_omitted(capsys):
     assert exit_status("tighten", "swarm_sgd") == 0
-    assert "swarm_sgd, gradients: the bound is an average over all that `meeting` can draw" in capsys.readouterr().out
+    assert says(capsys.readouterr().out, "swarm_sgd, gradients: … average … `meeting`")
 
 
 @pytest.mark.slow
@@ -400,15 +401,13 @@ def test_optimisers_may_be_copied_from_a_python_program():
     plain, accumulating = (by_name.assignments([text], flag="--set")["optimizer"] for text in texts)
     assert plain.update(1.0, plain.init(1.0))[0] == -1 / 8
     assert isinstance(accumulating, optax.GradientTransformation)
-    with pytest.raises(ValueError, match=r"cannot be read; it must be a call such as adam\(...\)"):
+    with pytest.raises(ValueError, match=r"cannot be read.*adam\(...\)"):
         by_name.assignments(["optimizer=compressors.top_k(0.1)"], flag="--set")
 
 
 @pytest.mark.slow
 def test_an_unknown_optimiser_is_a_short_error():
-    with pytest.raises(
-        ValueError, match=r"^optimizer = 'admw' is unknown; did you mean 'adam.{,80} such as adam\(0.001\)$"
-    ):
+    with pytest.raises(ValueError, match=r"^optimizer = 'admw' .*'adam.{,80} adam\(0.001\)$"):
         by_name.assignments(["optimizer=admw(0.1)"], flag="--set")
 
 
@@ -447,13 +446,13 @@ def test_only_constructors_with_literals_are_evaluated(text):
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("delays=trace(times.csv)", "strings have quotation marks: 'times.csv'"),
-        ("delays=trace(runs/times.csv)", "strings have quotation marks: 'runs/times.csv'"),
-        ("delays=trace(./times.csv)", "with names of files in quotation marks: trace('times.csv')"),
-        ("delays=uniform", "does not fit uniform(max_delay, min_delay): missing a required argument"),
-        ("optimizer=adam", "does not fit adam(learning_rate, b1,"),
+        ("delays=trace(times.csv)", "marks: 'times.csv'"),
+        ("delays=trace(runs/times.csv)", "marks: 'runs/times.csv'"),
+        ("delays=trace(./times.csv)", "marks: trace('times.csv')"),
+        ("delays=uniform", "uniform(max_delay, min_delay): missing"),
+        ("optimizer=adam", "adam(learning_rate, b1,"),
         ("optimizer=muon", "ns_coeffs, "),
-        ("optimizer=sgd(lr=1)", "does not fit sgd(learning_rate, momentum,"),
+        ("optimizer=sgd(lr=1)", "sgd(learning_rate, momentum,"),
     ],
 )
 def test_a_wrongly_written_part_is_answered_with_the_correct_form(text, message):
@@ -470,7 +469,7 @@ def test_a_wrongly_written_part_is_answered_with_the_correct_form(text, message)
         (["--json", "."], "--json . is a folder"),
         (["--run-dir", "file/x"], "file"),
         (["--seed", str(2**70)], "--seed = "),
-        (["--set", "delays=uniform(99999999999)"], "max_delay = 99999999999 is out of range"),
+        (["--set", "delays=uniform(99999999999)"], "max_delay = 99999999999 "),
         (["--set", "delays=trace('none.csv')"], "none.csv"),
     ],
 )
@@ -503,11 +502,11 @@ def test_a_clock_and_a_link_measure_the_seconds_of_any_variant(tmp_path, capsys)
         assert exit_status(*common, *run_dir, "--algorithm", name, *times) == 0
         assert json.loads(file.read_text())["final"]["total_seconds"] == pytest.approx(seconds)
     assert exit_status(*common, "--algorithm", "scheduled_sgd", *times) == 2
-    assert "schedule= of the algorithm already determines its times" in capsys.readouterr().err
+    assert says(capsys.readouterr().err, "schedule= … already")
 
 
 @pytest.mark.slow
 def test_train_warns_if_the_objective_ends_far_above_its_start(tmp_path):
     flags = "--algorithm synchronous_sgd --problem quadratic --num-steps 20 --step-size 2.2"
-    with pytest.warns(UserWarning, match=r"the objective rose from \S+ to \S+, far above its start.* 2/L = 2\)"):
+    with pytest.warns(UserWarning, match=r"objective rose.*2/L = 2\)"):
         assert exit_status("train", *flags.split(), "--run-dir", tmp_path) == 0

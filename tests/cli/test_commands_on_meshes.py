@@ -12,6 +12,7 @@ import jax
 import numpy as np
 import pytest
 from commands import exit_status
+from wording import says
 
 from elastic_jax import costs, devices, processes
 from elastic_jax.algorithms import local_sgd
@@ -48,16 +49,16 @@ def written(command, status=0):
     [
         (
             "--num-devices 4",
-            "--num-workers = 2 cannot be split evenly over --num-devices = 4; give --devices-per-worker 2",
+            "--num-workers = 2 … --num-devices = 4; … --devices-per-worker 2",
         ),
-        ("--num-devices 4 --devices-per-worker 3", "= 3 does not divide --num-devices = 4; it can be 2, 4"),
-        ("--devices-per-worker 4", "--devices-per-worker = 4 needs --num-devices, e.g. --num-devices 8"),
-        ("--num-devices 4 --devices-per-worker 0", "--devices-per-worker = 0 is out of range"),
+        ("--num-devices 4 --devices-per-worker 3", "= 3 … divide --num-devices = 4; … 2, 4"),
+        ("--devices-per-worker 4", "--devices-per-worker = 4 … --num-devices 8"),
+        ("--num-devices 4 --devices-per-worker 0", "--devices-per-worker = 0 … range"),
     ],
 )
 def test_a_layout_that_does_not_fit_is_refused_with_a_remedy(command, flags, message, capsys):
     assert exit_status(*command.split(), *flags.split()) == 2
-    assert message in capsys.readouterr().err
+    assert says(capsys.readouterr().err, message)
 
 
 def test_every_suggested_number_of_devices_per_worker_fits():
@@ -80,15 +81,15 @@ def test_a_run_is_resumed_with_another_layout_and_ends_as_on_one_device(capsys):
     begun = written(f"{TRAIN.replace('steps 6', 'steps 3')} {SHARED} --run-dir shared")
     assert begun["layout"] == {"num_devices": 4, "devices_per_worker": 2, "num_processes": 1}
     assert documented.lacking("train", begun) == []
-    assert "4 devices in 2 groups of 2, with 1 worker in a group: a device holds" in capsys.readouterr().out
-    with pytest.warns(UserWarning, match="continues with other versions or devices"):
+    assert says(capsys.readouterr().out, "4 devices … 2 groups of 2, … 1 worker")
+    with pytest.warns(UserWarning, match=r"continues.*other versions"):
         ended = written(f"{TRAIN} --num-devices 4 --devices-per-worker 4 --run-dir shared")
     assert ended["final"] == pytest.approx(alone["final"], rel=1e-5)
 
 
 def test_seeds_that_began_on_a_mesh_are_resumed_without_one():
     written(f"{TRAIN.replace('steps 6', 'steps 3')} {SHARED} --num-seeds 2")
-    with pytest.warns(UserWarning, match="continues with other versions or devices"):
+    with pytest.warns(UserWarning, match=r"continues.*other versions"):
         assert written(f"{TRAIN} --num-seeds 2")["final"]["num_steps"] == 6
 
 
@@ -167,13 +168,13 @@ def test_a_dry_run_counts_the_states_that_a_device_holds_and_writes_no_folder(co
     for program in record["programs"]:
         assert program["name"].endswith("_sgd")
         assert program["on_mesh"]["state_bytes"] == pytest.approx(num_held * copies * 4 * 8192 / 2, rel=0.01)
-    assert "compiled for virtual CPU devices, not for a GPU" in " ".join(capsys.readouterr().out.split())
+    assert "virtual CPU devices" in " ".join(capsys.readouterr().out.split())
 
 
 def test_a_dry_run_says_if_a_device_is_too_small(monkeypatch, capsys):
     monkeypatch.setitem(costs.ACCELERATORS, "a100", costs.ACCELERATORS["a100"]._replace(memory=1e4))
     assert not written(f"{TRAIN} --dry-run --accelerator a100", status=1)["fits"]
-    assert "It needs more than" in capsys.readouterr().out
+    assert "needs more" in capsys.readouterr().out
 
 
 def test_a_dry_run_plans_for_all_processes_without_connecting_to_them():

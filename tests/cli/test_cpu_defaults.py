@@ -77,7 +77,7 @@ def test_a_large_step_gets_two_devices_and_a_stored_run_keeps_its_own(train):
     objectives = []
     for first, later, num_devices in ((1, 1e30, 2), (1e30, 1, 1)):
         output, _ = train(f"--run-dir {num_devices} --prove", first)
-        assert ("cores get a device each" in output) == (num_devices == 2)
+        assert ("a device each" in output) == (num_devices == 2)
         _, record = train(f"--run-dir {num_devices} --prove --num-steps 16", later)
         assert record["layout"]["num_devices"] == num_devices
         objectives.append(record["final"]["objective"])

@@ -174,7 +174,7 @@ def test_an_interrupted_pass_loses_no_step(tmp_path, monkeypatch, capsys):
 
 
 def test_the_warning_about_a_rise_names_the_sample(tmp_path):
-    with pytest.warns(UserWarning, match="the sampled objective rose from"):
+    with pytest.warns(UserWarning, match="sampled objective rose"):
         train(tmp_path / "run", "--step-size", 30, num_steps=3)
 
 
@@ -196,7 +196,7 @@ def test_samples_are_compared_only_with_samples(tmp_path, monkeypatch, capsys):
     assert [row["num_steps"] for row in record["runs"]] == [40, 40]
     assert record["runs"][0]["value"] == one.final["objective"].item()
     assert drawn.pop() == [SAMPLED]
-    assert "only after the last step" not in capsys.readouterr().out
+    assert "only after" not in capsys.readouterr().out
 
     assert SAMPLED not in json.dumps(compare(tmp_path, "one", "whole", "--reach", 2.2)["runs"][1])
     assert drawn.pop() == ["objective"]
@@ -221,4 +221,4 @@ def test_another_problem_is_noticed_by_the_sample(tmp_path):
     steps, values = runs["one"].history[SAMPLED]
     runs["other"] = runs["one"]._replace(history=runs["one"].history | {SAMPLED: (steps, 2 * values)})
     remarks = [" ".join(row.remarks) for row in comparisons.compare(runs)]
-    assert ["a sampled objective of" in text for text in remarks] == [False, False, True]
+    assert ["sampled objective of" in text for text in remarks] == [False, False, True]

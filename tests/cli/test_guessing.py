@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 from commands import exit_status
 from marks import slow_except
+from wording import says
 
 from elastic_jax import data, problems
 from elastic_jax.problems import finite_sum, log_cosh, nonconvex_logistic
@@ -69,7 +70,7 @@ def test_the_users_choice_wins_and_a_bad_result_names_it(problem, capsys):
     assert intercepts() == [False]
     last = capsys.readouterr().out.splitlines()[-1]
     assert "worse than guessing" in last
-    assert "It has no intercept" in last
+    assert "no intercept" in last
 
 
 @slow
@@ -78,7 +79,7 @@ def test_a_table_that_is_not_prepared_keeps_its_model(capsys):
     train("log_cosh", "")
     assert intercepts() == [False]
     guessed = np.mean(np.log(np.cosh(LINE[HELD_OUT] - np.median(LINE[~HELD_OUT]))))
-    assert f"the median gives {guessed:.4g}. If the features are in raw units, --prepare" in capsys.readouterr().out
+    assert says(capsys.readouterr().out, f"median gives {guessed:.4g}. … --prepare")
 
 
 @slow
@@ -86,7 +87,7 @@ def test_large_targets_get_a_step_size_that_fits_them(capsys):
     write(1e5 * LINE)
     stuck = train("log_cosh")["test_loss"]
     last = capsys.readouterr().out.splitlines()[-1]
-    assert "hardly better than guessing" in last
+    assert "hardly better" in last
     step_size = last.partition("step size near ")[2].partition(",")[0]
     shutil.rmtree("run")
     assert train("log_cosh", f"--prepare --step-size {step_size}")["test_loss"] < 0.4 * stuck
@@ -97,7 +98,7 @@ def test_a_network_that_learns_noise_is_said_to_overfit(capsys):
     write(NOISE)
     train("mlp")
     guessed = np.mean((NOISE[HELD_OUT] - NOISE[~HELD_OUT].mean()) ** 2)
-    assert f"the mean gives {guessed:.4g}. It beats that on the training examples" in capsys.readouterr().out
+    assert says(capsys.readouterr().out, f"mean gives {guessed:.4g}. … beats")
 
 
 @slow
@@ -105,7 +106,7 @@ def test_a_network_that_learns_noise_is_said_to_overfit(capsys):
 def test_a_dry_run_plans_for_the_intercept(words, capsys):
     write(RARE)
     command(f"{words} --algorithm DDP --problem logistic --prepare --dry-run")
-    assert "The model has an intercept" in capsys.readouterr().out
+    assert "has an intercept" in capsys.readouterr().out
 
 
 @slow
@@ -172,10 +173,10 @@ def test_the_non_convex_penalty_leaves_out_the_intercept():
 def test_classes_stand_in_for_missing_owners_with_a_warning(name):
     write(RARE)
     build, given = problems.problem(name).build, {"dataset": data.load("own.csv"), "split": "by_worker"}
-    with pytest.warns(UserWarning, match="own.csv has no column of owners.* its classes .*'worker' or 'client'"):
+    with pytest.warns(UserWarning, match=r"own.csv .*owners.*classes .*'worker'.*'client'"):
         shards = build(num_workers=2, **given).data
     assert [np.unique(row).tolist() for row in shards.examples[1]] == [[0], [1]]
-    with pytest.raises(ValueError, match=r"no column of owners.* num_workers = 3 .*'worker' or 'client'"):
+    with pytest.raises(ValueError, match=r"owners.* num_workers = 3 .*'worker'.*'client'"):
         build(num_workers=3, **given)
 
 

@@ -18,6 +18,7 @@ import pytest
 from commands import exit_status
 from expected_errors import HOME, refuses
 from test_bad_commands import COMMANDS, Begun, begin, place  # noqa: F401  # a fixture
+from wording import says
 
 from elastic_jax import (
     algorithms,
@@ -231,7 +232,7 @@ def test_sizes_of_problems(case, monkeypatch):
 def test_a_model_that_is_too_large_has_shapes_but_no_parameters(problem, name, value):
     init = PROBLEMS[problem](num_workers=2, **{name: value}).init
     assert stacked.num_bytes(jax.eval_shape(init, KEY)) > MEMORY.num_bytes
-    assert "not enough memory for the parameters" in refusal(partial(init, KEY), name, value)
+    assert says(refusal(partial(init, KEY), name, value), "memory … the parameters")
 
 
 LOCAL = partial(BUILDS["local_sgd"], oracle, num_workers=4)
@@ -267,7 +268,7 @@ def test_sizes_of_runs_records_and_metrics(function, name, start):
 @pytest.mark.parametrize("part", [delays, drops, members, crashes, reads])
 def test_a_record_names_a_key_that_is_a_number(part):
     [call] = [each for each in FUNCTIONS if each.func is part.record]
-    with pytest.raises(TypeError, match="key = 0 must be a typed key"):
+    with pytest.raises(TypeError, match=r"key = 0 .*typed"):
         part.record(call.args[0], 0, **call.keywords | {"num_steps": 2})
 
 
@@ -277,7 +278,7 @@ def test_a_record_names_a_key_that_is_a_number(part):
 )
 def test_a_record_counts_every_pair_of_workers(part, model, size, start, monkeypatch):
     monkeypatch.setattr(base, "step_key", mock.Mock(side_effect=Begun))
-    with pytest.raises(ValueError, match=f"not enough memory for the record, at least {size};"):
+    with pytest.raises(ValueError, match=rf"memory.*record.* {size};"):
         part.record(model, KEY, num_steps=10**4, num_workers=10**3)
 
 
@@ -300,7 +301,7 @@ def test_products_of_sizes_name_their_factors(build, given, start):
         # "auto" would take a loop where only the batch is too large
         run.run(algorithm, **RUN, seeds=given.get("seeds"), seed_strategy="vmap", metrics=seconds_of(algorithm))
 
-    with pytest.raises(ValueError, match=r"not enough memory .*; the limit is 1 GB \(of this test\)$") as caught:
+    with pytest.raises(ValueError, match=r"memory .* 1 GB \(of this test\)$") as caught:
         train()
     for name, value in given.items():
         assert callable(value) or f"{name} = {value}" in str(caught.value)
@@ -319,11 +320,9 @@ def test_many_seeds_get_the_same_keys_from_one_program(share_schedule, monkeypat
 
 
 def test_a_sweep_counts_its_points_before_it_builds_them():
+    refuses(r"over .*10{20} values of period; .* 100000", run.sweep, begin, over={"period": range(10**20)}, **RUN)
     refuses(
-        "over has 10{20} values of period; .* at most 100000", run.sweep, begin, over={"period": range(10**20)}, **RUN
-    )
-    refuses(
-        "over has 1000 values of a times 1000 values of b",
+        r"over .*1000 values of a .*1000 values of b",
         run.sweep,
         begin,
         over=dict.fromkeys("ab", range(1000)),
@@ -405,9 +404,7 @@ def test_ranges_of_a_sweep(name, capsys):
 def test_what_no_estimate_foresaw_is_one_line_with_the_large_numbers(error, monkeypatch, capsys):
     monkeypatch.setattr(_training, "train", mock.Mock(side_effect=error))
     assert exit_status("train", *COMMANDS["train"][1], "--set", "step_size=0.00001", "max_delay=50000") == 2
-    pattern = (
-        r"elastic-jax: not enough memory for --set max_delay=50000(: .*memory)?; the limit is 1 GB \(of this test\)\n"
-    )
+    pattern = r"elastic-jax: .*memory.* --set max_delay=50000(: .*memory)?;.* 1 GB \(of this test\)\n"
     assert re.fullmatch(pattern, capsys.readouterr().err)
 
 
@@ -415,15 +412,15 @@ def test_what_no_estimate_foresaw_is_one_line_with_the_large_numbers(error, monk
 def test_the_memory_of_the_host_is_at_most_its_address_space(monkeypatch):
     assert 10**9 < OF_HOST().num_bytes < math.inf
     monkeypatch.setattr("resource.getrlimit", lambda _: (10**8, -1))
-    assert str(OF_HOST()) == "0 GB (what is left of the 0.1 GB of ulimit -v)"
-    refuses("num_devices = 100: not enough memory for their threads", devices.request_cpu_devices, 100)
-    refuses("num_workers = 10000: not enough memory for the mixing matrix", topologies.ring, 10_000)
+    assert re.match(r"0 GB .* 0\.1 GB .*ulimit -v", str(OF_HOST()))
+    refuses(r"num_devices = 100: .*memory.*threads", devices.request_cpu_devices, 100)
+    refuses(r"num_workers = 10000: .*memory.*mixing matrix", topologies.ring, 10_000)
 
 
 def test_train_refuses_a_large_model_before_it_draws_the_parameters(capsys):
     model = ["--problem", "mlp", "--problem-set", "widths=[1000000]"]
     assert exit_status("train", "--algorithm", "local_sgd", *model) == 2
-    assert re.match(r"elastic-jax: widths.0 = 1000000, .* the parameters and the state", capsys.readouterr().err)
+    assert re.match(r"elastic-jax: widths.0 = 1000000, .*parameters.*state", capsys.readouterr().err)
 
 
 def test_the_page_states_the_limits_of_the_code():

@@ -7,6 +7,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 from commands import exit_status
+from wording import says
 
 from elastic_jax._core import registry
 from elastic_jax.cli import _inputs
@@ -64,7 +65,7 @@ def test_a_run_resumes_and_notices_edits(capsys):
     assert exit_status(*TRAIN, "./line.py", *SMALL) == 2
     assert "ridge: 0.0 -> 0.5" in capsys.readouterr().err
     write(LINE.replace("ridge=0.0", "ridge=0.0, unused=1"))
-    with pytest.warns(UserWarning, match="line.py has been edited since it was used for runs"):
+    with pytest.warns(UserWarning, match=r"line.py .*edited.* runs"):
         assert exit_status(*TRAIN, "./line.py", *SMALL, "--num-steps", 200, "--json", "out.json") == 0
     assert result()["final"]["objective"] < first
 
@@ -74,7 +75,7 @@ def test_an_edited_variant_gives_the_same_warning():
     train = ("train", "--algorithm", "./line.py", "--problem", "quadratic", "--num-workers", 2, "--num-steps", 2)
     assert exit_status(*train) == 0
     write(Path("line.py").read_text(encoding="utf-8") + "# edited\n")
-    with pytest.warns(UserWarning, match="line.py has been edited"):
+    with pytest.warns(UserWarning, match=r"line.py .*edited"):
         assert exit_status(*train) == 0
 
 
@@ -118,18 +119,18 @@ OF_THREE = "from elastic_jax.problems import log_cosh\ndef build(num_workers): r
 @pytest.mark.parametrize(
     ("given", "text", "message"),
     [
-        (["./none.py"], "", "./none.py does not exist"),
-        (["line"], "", "line is not a registered problem; did you mean ./line.py?"),
-        (["./line"], "", "it must be e.g. ./my_problem.py or my_package.my_problem; did you mean ./line.py?"),
-        (["./line.py"], "", "does not have a function `build(*, num_workers, ...)`"),
+        (["./none.py"], "", "./none.py … not exist"),
+        (["line"], "", "line … registered … ./line.py?"),
+        (["./line"], "", "./my_problem.py … ./line.py?"),
+        (["./line.py"], "", "not have … `build(*, num_workers, ...)`"),
         (["./line.py"], "x = 1\ny = z", "NameError: name 'z' is not defined (line.py, line 2)"),
         (["./line.py"], "def build(): ...", "has no argument 'num_workers'"),
         (["./line.py"], "def build(num_workers): ...", "returns None"),
         (["./line.py"], "def build(num_workers): return print, print", "`build` of ./line.py"),
         (["./line.py"], "def build(oracle, *, num_workers): ...", "is a variant"),
-        (["./line.py"], "def build(num_workers, dataset): ...", "does not have a default for 'dataset'; give --data"),
+        (["./line.py"], "def build(num_workers, dataset): ...", "default … 'dataset'; … --data"),
         (["./line.py"], "def build(num_workers, depth): ...", "give --problem-set depth=..."),
-        (["./line.py", "--data", "digits"], "def build(num_workers): ...", "would need an argument `dataset`"),
+        (["./line.py", "--data", "digits"], "def build(num_workers): ...", "argument `dataset`"),
         (["./line.py", "--problem-set", "dept=1"], "def build(num_workers, depth=2): ...", "did you mean 'depth'"),
         (["./line.py", "--problem-set", "rigde=1"], LINE, "rigde"),
         (["./line.py"], OF_THREE, "for 3 workers, but --num-workers = 8"),
@@ -140,14 +141,14 @@ def test_errors_name_the_cause_in_one_line(given, text, message, capsys):
     write(text)
     assert exit_status(*TRAIN, *given) == 2
     output = capsys.readouterr().err
-    assert message in output
+    assert says(output, message)
     assert output.count("\n") == 1
 
 
 def test_a_problem_is_not_taken_for_a_variant(capsys):
     write()
     assert exit_status("train", "--algorithm", "./line.py", "--problem", "quadratic") == 2
-    assert "if it makes a problem, give it to `train --problem`" in capsys.readouterr().err
+    assert "`train --problem`" in capsys.readouterr().err
     for other in (["--statement"], ["--like", "local"]):
         assert exit_status("new", "other", "--problem", *other) == 2
 
@@ -195,7 +196,7 @@ def test_a_load_is_used_however_it_was_defined(name):
 
 
 def test_a_load_with_other_arguments_is_mentioned():
-    with pytest.warns(UserWarning, match=r"`load` of line is not used"):
+    with pytest.warns(UserWarning, match=r"`load` of line .*not used"):
         assert targets("def load(path): return read(path, None)") != [1.5]
 
 

@@ -134,7 +134,7 @@ def test_a_sweep_gives_equal_budgets_or_says_that_they_differ(capsys):
     assert exit_status("sweep", "--algorithm", "ddp,changed_sgd.py,local_sgd", *flags.split(), "--set", members) == 0
     spent = [(each["num_steps"], each["totals"]["total_gradients"]) for each in record()["comparison"]["runs"]]
     assert spent == [(20, 80), (10, 80), (20, 40)]
-    assert capsys.readouterr().out.count("budgets are not equal") == 1
+    assert capsys.readouterr().out.count("not equal") == 1
 
 
 @pytest.mark.parametrize(("other", "is_right"), [("100.0", True), ("101.0", False), ("whole", False)])

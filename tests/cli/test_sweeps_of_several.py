@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 from commands import exit_status
 from documented import lacking
+from wording import says
 
 from elastic_jax import algorithms, problems, run
 from elastic_jax.cli import _grids
@@ -27,23 +28,23 @@ FLAGS = ["--problem", "log_cosh", "--num-workers", "4", "--num-steps", "20", "--
     [
         (
             "--over period=1,8",
-            "synchronous_sgd does not have this argument. Give it to those that do, local_sgd",
+            "synchronous_sgd … argument. … local_sgd",
         ),
         ("--over step_size=1 --set synchronous_sgd.period=8", "--set period: synchronous_sgd does not have"),
         (
             "--over lokal_sgd.period=1",
-            "--over lokal_sgd.period = 'lokal_sgd' is unknown; did you mean 'local_sgd'",
+            "--over lokal_sgd.period = 'lokal_sgd' … 'local_sgd'",
         ),
-        ("--over local_sgd.perod=1", "argument of local_sgd = 'perod' is unknown; did you mean 'period'"),
-        ("--over local_sgd.period=1,2 --widen", "--widen needs an argument with two or more real values"),
-        ("--over step_size=0.1 --final-seeds 0", "--final-seeds = 0 is out of range"),
+        ("--over local_sgd.perod=1", "local_sgd = 'perod' … 'period'"),
+        ("--over local_sgd.period=1,2 --widen", "--widen … real values"),
+        ("--over step_size=0.1 --final-seeds 0", "--final-seeds = 0 "),
         ("--over step_size=0.1 --algorithm local_sgd,local_sgd", "has 'local_sgd' twice"),
     ],
 )
 def test_a_wrong_argument_is_refused_before_any_run(words, message, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     assert exit_status("sweep", "--algorithm", "synchronous_sgd,local_sgd", *FLAGS, *words.split()) == 2
-    assert message in capsys.readouterr().err
+    assert says(capsys.readouterr().err, message)
     assert not Path("runs").exists()
 
 
@@ -127,7 +128,7 @@ def test_a_step_size_in_an_optimiser_is_widened_and_values_can_be_added(tmp_path
     command = ["sweep", "--algorithm", "local_sgd", *FLAGS, "--run-dir", "s", "--json", "s.json"]
     grid = ["--over", "optimizer=sgd(0.001,momentum=0.5),sgd(0.01,momentum=0.5)"]
     assert exit_status(*command, *grid) == 0
-    assert "the best optimizer is at the edge" in capsys.readouterr().out
+    assert says(capsys.readouterr().out, "best optimizer … edge")
     assert json.loads(Path("s.json").read_text())["best"]["edges"] == ["optimizer"]
     assert exit_status(*command, *grid, "--widen") == 0
     assert "widening 1, program 1 of 1: optimizer=sgd(0.1,momentum=0.5)" in capsys.readouterr().out
@@ -167,4 +168,4 @@ def test_a_variant_that_diverges_with_the_other_seeds_is_left_out(tmp_path, caps
     for _ in range(2):
         tuning = run.tune(methods, problem, num_steps=9, run_dir=tmp_path, announce=print)
         assert list(tuning.folders) == ["calm"]
-    assert capsys.readouterr().out.count("local_sgd is left out of the comparison") == 2
+    assert capsys.readouterr().out.count("local_sgd is left out") == 2

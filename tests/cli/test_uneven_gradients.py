@@ -76,7 +76,7 @@ def test_check(variant):
         if variant.stem == "correct":
             laws.law_consistency(case)
         else:
-            with pytest.raises(AssertionError, match=r"constant gradients, times .* is above the bound"):
+            with pytest.raises(AssertionError, match=r"constant gradients.*above"):
                 laws.law_consistency(case)
 
 

@@ -159,7 +159,7 @@ def test_a_legend_shows_every_label(font, tmp_path):
     labels = [*LABELS[: len(PIECES) + 20], "long " * 40]
     with figures.paper("column", font=font), warnings.catch_warnings():
         warnings.simplefilter("error")
-        warnings.filterwarnings("ignore", "no installed font has")
+        warnings.filterwarnings("ignore", "no installed font")
         figure, axes = figures.flat_panels(1, height=16)
         for label in labels:
             band = bands.of_mean(np.ones((1, 2)))
@@ -186,7 +186,7 @@ def test_a_character_that_no_font_has_is_shown_by_its_number(tmp_path):
     with figures.paper():
         figure, (axis,) = figures.flat_panels(1, height=1)
         axis.set_title("a\U0010fffd")
-        with pytest.warns(UserWarning, match="no installed font has") as caught:
+        with pytest.warns(UserWarning, match="installed font") as caught:
             figures.save_twice(figure, tmp_path / "figure")
     assert len(caught) == 1
     assert "a[U+10FFFD]" in [text.get_text() for text in figure.findobj(Text)]

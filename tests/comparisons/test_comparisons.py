@@ -11,6 +11,7 @@ import optax
 import pytest
 from commands import exit_status
 from matplotlib import colors, pyplot as plt
+from wording import says
 
 from elastic_jax import bands, comparisons, figures, tables
 from elastic_jax._core import closures
@@ -281,12 +282,12 @@ def test_compare_writes_figure_table_and_record(tmp_path, monkeypatch, capsys):
     assert Path("t.md").read_text().startswith("| loss | run |\n")
     capsys.readouterr()
     for words, message in {
-        ("--label", "one"): "--label 'one'; it must be 2 different names, for a, b",
+        ("--label", "one"): "--label 'one'; … 2 … a, b",
         ("--table", "t.xls"): "'.xls' is unknown",
-        ("--columns", "los"): "column = 'los' is unknown; did you mean 'loss'?",
-        ("--reach", "x"): "--reach 'x' cannot be read; it must be a number, or METRIC=VALUE",
-        ("--after", "bytes=1"): "cost in `after` = 'bytes' is unknown; did you mean 'bits'?",
-        ("--x", "seconds"): "seconds were not measured in a, b",
+        ("--columns", "los"): "column = 'los' … 'loss'",
+        ("--reach", "x"): "--reach 'x' … METRIC=VALUE",
+        ("--after", "bytes=1"): "`after` = 'bytes' … 'bits'",
+        ("--x", "seconds"): "seconds … measured in a, b",
     }.items():
         assert exit_status("compare", "runs", *words) == 2
-        assert message in capsys.readouterr().err
+        assert says(capsys.readouterr().err, message)

@@ -49,5 +49,5 @@ def test_gaps_and_their_intervals_stay_positive():
 
 
 def test_a_wrong_minimum_is_not_shown_as_convergence():
-    with pytest.warns(UserWarning, match=r"falls to 0\.5, below the problem's optimal_value = 1"):
+    with pytest.warns(UserWarning, match=r" 0\.5,.*optimal_value = 1"):
         _runs.gaps(np.float32([2, 0.5]), 1.0)

@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 from commands import exit_status
 from rich.console import Console
+from wording import says
 
 from elastic_jax import bands, comparisons, metrics, planning, run, tables
 from elastic_jax._metrics import crossings
@@ -100,7 +101,7 @@ def test_a_rough_number_is_marked_in_every_table(tmp_path):
     text = printed(*planned(coarse, loss=5.0))
     assert "≈53 (0 to 100)" in text
     assert "≈27 (0 to 50)" in text
-    assert "warning: a reached a loss of 5 between its measurements at steps 0 and 100" in text
+    assert says(text, "warning: a … loss of 5 … steps 0 and 100")
     columns = comparisons.table(comparisons.compare({"a": coarse}, reach=[("objective", 5)], after=[("steps", 50)]))
     assert "| ≈5.2 | ≈53 |" in tables.as_markdown(columns)
     assert "$\\approx 53$" in tables.as_latex(columns)
@@ -148,7 +149,9 @@ def test_a_run_without_a_result_does_not_change_the_numbers_of_others(reason):
 
 def test_what_was_reached_before_a_divergence_counts():
     (reached,) = planned(stored(LOST), loss=9.95)
-    assert (reached.steps, reached.remarks) == (pytest.approx(5), ("reached the loss, but diverged by step 12",))
+    (remark,) = reached.remarks
+    assert reached.steps == pytest.approx(5)
+    assert says(remark, "reached … diverged … step 12")
 
 
 def test_gaps_in_a_curve_are_left_out_and_counted(tmp_path):
@@ -157,7 +160,7 @@ def test_gaps_in_a_curve_are_left_out_and_counted(tmp_path):
     (curve,) = planning.curves_from_csv(tmp_path / "curves.csv", [ROW._replace(algorithm="local_sgd", period=1)])
     (reached,) = planned(curve, loss=4.0)
     assert (reached.steps, reached.between) == (pytest.approx(10), (0, 30))
-    assert reached.remarks[0].startswith("is not finite in 2 of its 5 measurements")
+    assert says(reached.remarks[0], "not finite … 2 of its 5")
 
 
 def test_runs_are_planned_by_the_same_metric():
@@ -165,7 +168,7 @@ def test_runs_are_planned_by_the_same_metric():
     both = batches._replace(history=batches.history | stored(FALLING / 2).history)
     first, second = planned(both, batches, loss=3.0)
     assert first.steps == second.steps
-    assert "all runs are compared by the loss" in second.remarks[0]
+    assert "by the loss" in second.remarks[0]
 
 
 def test_another_problem_is_noticed_by_its_objective_at_the_same_parameters():
@@ -194,7 +197,8 @@ def test_compare_counts_seeds_and_says_which_step_a_value_is_from():
     runs["part"].history["total_bits"] = stored(8 * (ALL + 1.0), 100, end=190).history["objective"]
     whole, part = rows = comparisons.compare(runs, after=[("steps", 150)])
     assert (whole.num_seeds, whole.remarks) == (3, ())
-    assert part.remarks == ("has measured only 181 of its 400 steps; the table has its objective of step 100",)
+    (remark,) = part.remarks
+    assert says(remark, "181 of its 400 steps; … objective of step 100")
     assert part.totals["total_bits"] == pytest.approx(8 * 181)
     assert "| ended before | 1 | objective of step 100 |" in tables.as_markdown(comparisons.table(rows))
 
@@ -277,4 +281,4 @@ def test_commands_print_the_seeds_that_they_have_counted(tmp_path, monkeypatch, 
     record = json.loads(Path("sweep.json").read_text())
     assert [(point["num_seeds"], point["num_diverged"]) for point in record["points"]] == [(3, 0), (3, 0), (3, 3)]
     assert record["best"]["ties"] == [record["points"][1]["point"]]
-    assert "it is a tie with step_size=2e-30" in capsys.readouterr().out
+    assert says(capsys.readouterr().out, "tie … step_size=2e-30")

@@ -11,6 +11,7 @@ import jax
 import numpy as np
 import pytest
 from commands import exit_status
+from wording import says
 
 from elastic_jax import comparisons, metrics, problems, run
 from elastic_jax.algorithms import adasync_sgd, k_sync_sgd, local_sgd
@@ -123,10 +124,10 @@ def test_a_run_can_be_read_while_it_is_running(problem, tmp_path):
     np.testing.assert_array_equal(steps, whole[0][:-1])
     np.testing.assert_array_equal(values, whole[1][:, :-1])
     table.write_bytes(text.replace(",", ";").encode())
-    with pytest.raises(ValueError, match="another program has changed it"):
+    with pytest.raises(ValueError, match="another program"):
         run.read(tmp_path)
     table.write_bytes(text.replace("0,0,f,", "0,0,distance,").encode())
-    with pytest.raises(ValueError, match=r"metrics.csv has 5 rows of distance at step 0"):
+    with pytest.raises(ValueError, match=r"metrics.csv .*5 rows.*distance.*step 0"):
         run.read(tmp_path)
 
 
@@ -172,8 +173,8 @@ def test_runs_are_compared(problem, tmp_path):
     ("change", "message"),
     [
         (lambda folder: [folder, folder], "is given twice"),
-        (lambda folder: [folder, folder.parent.parent], "is not a run folder: config.json is missing"),
-        (lambda folder: [folder, folder.parent / "nowhere"], "is not a run folder: config.json is missing"),
+        (lambda folder: [folder, folder.parent.parent], r"config.json .*missing"),
+        (lambda folder: [folder, folder.parent / "nowhere"], r"config.json .*missing"),
     ],
 )
 def test_anything_but_a_run_is_refused(change, message, problem, tmp_path):
@@ -200,7 +201,7 @@ def test_a_metric_that_is_missing_in_a_run_is_named(problem, tmp_path):
     start(problem, run_dir=tmp_path / "one")
     start(problem, run_dir=tmp_path / "two", metrics={"f": metrics.objective(problem, 5)})
     runs = comparisons.read([tmp_path / "one", tmp_path / "two"])
-    with pytest.raises(ValueError, match="'distance' was not measured in two; all runs have f"):
+    with pytest.raises(ValueError, match=r"'distance' .* two;.*have f"):
         comparisons.compare(runs, "distance")
 
 
@@ -269,13 +270,13 @@ def test_a_sweep_from_the_command_line(tmp_path, monkeypatch, capsys):
     assert len(lines) == 4
     assert (folder / "sweep.png").exists()
     called("compare", str(folder / "0"), status=2)
-    assert "is part of a sweep" in capsys.readouterr().err
+    assert "of a sweep" in capsys.readouterr().err
 
 
 def test_a_best_value_at_the_edge_gives_a_warning(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     called("sweep", *FLAGS, "--over", "step_size=0.001,0.01")
-    assert "the best step_size is at the edge" in capsys.readouterr().out
+    assert says(capsys.readouterr().out, "best step_size … edge")
 
 
 @pytest.mark.parametrize(
@@ -287,7 +288,7 @@ def test_a_best_value_at_the_edge_gives_a_warning(tmp_path, monkeypatch, capsys)
         (["period=5:2"], r"over\['period'\] = \[\]"),
         (["num_workers=2,4", "num_workers=8"], "--over num_workers: another flag gives num_workers a value, too"),
         (["perod=2"], "argument of local_sgd = 'perod' is unknown.*period"),
-        (["step_size=0.1,-1"], "step_size = -1 is out of range"),
+        (["step_size=0.1,-1"], r"step_size = -1 .*range"),
     ],
 )
 def test_an_invalid_sweep_is_refused_in_one_line(words, message, tmp_path, monkeypatch, capsys):

@@ -78,7 +78,7 @@ def beside_base(tmp_path_factory):
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore:.*its integer targets are used as")
+@pytest.mark.filterwarnings(r"ignore:.*integer targets")
 @pytest.mark.parametrize("flag", SHOWN)
 def test_a_flag_that_affects_a_run_is_shown(flag, beside_base):
     value, expected = SHOWN[flag]

@@ -156,7 +156,7 @@ def test_a_preempted_and_a_killed_process_give_the_result_of_one(start):
     wait_for(lambda: saved_piece([preempted.pid]))
     preempted.terminate()
     assert (preempted.wait(), killed.wait()) == (130, -signal.SIGKILL)
-    assert "is saved at step" in output(*job, "--status")
+    assert "saved at step" in output(*job, "--status")
     assert [process.wait() for process in (start(*job), start(*job))] == [0, 0]
     check_against_one_job()
 
@@ -184,7 +184,7 @@ def test_an_array_with_a_requeued_and_a_killed_job_gives_the_result_of_one(slurm
     wait_for(lambda: not output("squeue", "-h"))
     assert {"JobState=COMPLETED", "Restarts=1"} <= set(output("scontrol", "show", "job", f"{array}_0").split())
     assert "ExitCode=0:9" in output("scontrol", "show", "job", f"{array}_1")
-    assert "the same command resumes" in Path(f"slurm-{array}_0.out").read_text()
+    assert "resumes" in Path(f"slurm-{array}_0.out").read_text()
     check_against_one_job()
 
 

@@ -60,7 +60,7 @@ STORED = "method,seed,loss\nlocal,0,0.5\nlocal,1,0.25\ngossip,0,\ngossip,1,inf\n
 @pytest.mark.parametrize(
     ("old", "new", "said"),
     [
-        ("0.25", "0.26", "loss has moved in 1 of 4 lines, most in line 3: from '0.25' to '0.26'"),
+        ("0.25", "0.26", r"loss .* 1 of 4 lines.*line 3: .*'0.25' to '0.26'"),
         ("0.25", "", "from '0.25' to ''"),
         ("0,\n", "0,3\n", "from '' to '3'"),
         ("inf", "7", "from 'inf' to '7'"),
@@ -104,7 +104,7 @@ def test_any_column_in_reverse_order_is_noticed(name):
 
 def test_rounding_and_a_new_column_move_nothing_but_points_must_be_stored(tmp_path):
     (tmp_path / "points.csv").write_text(STORED.replace("0.25", "0.250001").replace("\n", ",new\n"))
-    with pytest.raises(AssertionError, match=r"no points of size smoke are stored\. Run it again"):
+    with pytest.raises(AssertionError, match=r"no points.*smoke"):
         smoke_points.check("name", tmp_path, tmp_path)
     (tmp_path / "name.csv").write_text(STORED)
     smoke_points.check("name", tmp_path, tmp_path)

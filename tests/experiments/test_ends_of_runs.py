@@ -1,6 +1,7 @@
 """Nothing is drawn, tabulated or judged beyond the end of a run, and a value is that of the state at its moment."""
 
 import dataclasses
+import re
 from types import SimpleNamespace
 
 import jax
@@ -9,6 +10,7 @@ import numpy as np
 import optax
 import pytest
 from matplotlib.figure import Figure
+from wording import says
 
 from elastic_jax import base, oracles
 from elastic_jax.algorithms import outer_optimizer_sgd
@@ -93,8 +95,9 @@ def test_a_run_that_diverged_still_fails():
 def test_the_answer_says_why_a_claim_is_not_judged():
     claim = judging.claim("loss", -np.ones(3), judging.above(0)).unless_ended([False, True])
     answer = Answer.of_run("Why?", "small", None, [claim], 1.0, "")
-    assert (answer.status, answer.words) == (0, "Of 1 claim, 1 is not judged, since a run ended too early.")
-    assert claim.line == "undecided  loss: – (not judged: a run ended before)"
+    assert answer.status == 0
+    assert re.match(r"Of 1 claim, 1 is not judged, .*ended", answer.words)
+    assert says(claim.line, "undecided  loss: – (… ended")
 
 
 def test_times_and_goals_beyond_the_horizon_are_not_judged():

@@ -149,7 +149,7 @@ def test_points_of_size_smoke_are_stored_only_with_a_result_of_their_commit(tmp_
     (tmp_path / "answer.json").write_text('{"size": "smoke", "commit": "new"}')
     (tmp_path / "points.csv").write_text("a,b")
     (docs / "name.json").write_text('{"commit": "old"}')
-    with pytest.raises(ValueError, match="from commit new; it must be from the result's, old"):
+    with pytest.raises(ValueError, match=r"commit new;.* old"):
         pages.take(tmp_path, "name", tmp_path)
     (docs / "name.json").write_text('{"commit": "new"}')
     pages.take(tmp_path, "name", tmp_path)

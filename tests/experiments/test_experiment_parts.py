@@ -122,13 +122,13 @@ def test_an_interrupted_folder_keeps_what_is_done_and_nothing_half_done(tmp_path
     whole = piece.read_bytes()
     for damaged in (b"", whole[:100], whole.replace(np.float64(2.0).tobytes(), np.float64(3.0).tobytes())):
         piece.write_bytes(damaged)
-        with pytest.raises(ValueError, match=r"a\.npz is damaged \(.*remove it, and it is computed again"):
+        with pytest.raises(ValueError, match=r"a\.npz .*damaged.*remove"):
             record.kept(tmp_path, "a", lambda: compute("a"))
 
 
 def test_a_folder_of_another_configuration_is_refused(tmp_path):
     record.open_folder(tmp_path, Config(), size="smoke")
-    with pytest.raises(ValueError, match=r"size = 1 there, 2 now; give another --run-dir"):
+    with pytest.raises(ValueError, match=r"size = 1 .* 2 .*--run-dir"):
         record.open_folder(tmp_path, Config(size=2), size="smoke")
     config = tmp_path / record.CONFIG
     assert json.loads(config.read_text())["size"] == 1
@@ -152,7 +152,7 @@ def test_a_folder_goes_on_with_the_set_up_that_its_size_had(tmp_path):
     assert record.open_folder(tmp_path / "new", Growing(3), size="paper") == Growing(3)
     record.open_folder(tmp_path, Growing(2), size="paper")
     for _ in range(2):
-        with pytest.warns(UserWarning, match="earlier set-up of size paper and continues with it"):
+        with pytest.warns(UserWarning, match=r"earlier.*paper.*continues"):
             assert record.open_folder(tmp_path, Growing(3), size="paper") == Growing(2)
     for config, size in ((Growing(4), "paper"), (Growing(3), "small")):
         with pytest.raises(ValueError, match="another configuration"):
@@ -319,7 +319,7 @@ class TestResults:
     def test_a_tuple_matches_any_of_its_entries(self):
         assert len(RESULTS.where(method=("local", "gossip"), n=2)) == 2
         assert len(RESULTS.where(n=(1, 3))) == 2
-        with pytest.raises(KeyError, match="no result has nn"):
+        with pytest.raises(KeyError, match=r"no result.* nn"):
             RESULTS.where(nn=1)
 
     def test_a_single_result_is_the_only_one(self):

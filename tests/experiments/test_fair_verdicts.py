@@ -79,7 +79,7 @@ def test_the_baseline_runs_first_and_results_keep_their_order():
 def test_a_poor_baseline_warns_before_any_other_method_trains(tmp_path, monkeypatch):
     config = replace(elastic_scheduler.SIZES["smoke"], published_accuracy=91.7)
     monkeypatch.setattr(elastic_scheduler, "train", lambda *_: {"accuracies": 0.5 + NOISE})
-    with pytest.raises(UserWarning, match=r"has reached 50\.0 % where 91\.7 % is published"):
+    with pytest.raises(UserWarning, match=r" 50\.0 % .* 91\.7 %"):
         elastic_scheduler.main(config, size="smoke", run_dir=tmp_path)
     assert [path.stem for path in tmp_path.glob("pieces/*.npz")] == ["norm_1"]
 

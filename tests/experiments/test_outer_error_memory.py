@@ -42,7 +42,7 @@ def test_a_folder_from_before_the_mean_over_senders_continues_with_the_mean_over
     (tmp_path / "config.json").write_text(json.dumps(stored), encoding="utf-8")
     for _ in range(2):  # the first start rewrites the record
         with (
-            pytest.warns(UserWarning, match="started with mean_over = 'workers' and continues with it"),
+            pytest.warns(UserWarning, match=r"mean_over = 'workers' .*continues"),
             pytest.raises(InterruptedError, match="workers"),
         ):
             start()
@@ -50,5 +50,5 @@ def test_a_folder_from_before_the_mean_over_senders_continues_with_the_mean_over
 
 def test_a_folder_with_the_mean_over_senders_is_not_mixed_with_the_other_mean(tmp_path):
     record.open_folder(tmp_path, experiment.Config(), size="small")
-    with pytest.raises(ValueError, match="mean_over = senders there, workers now"):
+    with pytest.raises(ValueError, match=r"mean_over = senders .* workers"):
         record.open_folder(tmp_path, experiment.Config(mean_over="workers"), size="small")

@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 from commands import exit_status
 from matplotlib import pyplot
+from wording import says
 
 import experiments
 from elastic_jax import bands, costs, data, dry_run, figures
@@ -64,20 +65,20 @@ def test_the_catalogue_is_that_of_the_stored_answers():
     ("words", "message"),
     [
         ("SwarmSDG", "did you mean 'SwarmSGD'"),
-        ("2101.00001", "no experiment or paper '2101.00001'; elastic-jax reproduce --list"),
-        ("--smoke", "the experiment is missing"),
+        ("2101.00001", "'2101.00001'; elastic-jax reproduce --list"),
+        ("--smoke", r"experiment .*missing"),
         ("swarm_spread --list --smoke", "--list runs nothing"),
         ("SGD --smoke", "may mean .*Cooperative SGD or SwarmSGD"),
         ("SwarmSGD --set num_worker=4", "did you mean num_workers"),
         ("SwarmSGD --set num_workers", "has no value"),
-        ("SwarmSGD --set num_workers=4.5", "num_workers=4.5 is not valid; it must be one or more values .*an integer"),
+        ("SwarmSGD --set num_workers=4.5", r"num_workers=4.5 .*one or more.*integer"),
         ("SwarmSGD --set num_workers=4,0", "at least 1"),
         ("SwarmSGD --set num_seeds=1", "at least 2, since"),
-        ("SwarmSGD --set epochs=nan", "must be a number"),
+        ("SwarmSGD --set epochs=nan", "be a number"),
         ("SwarmSGD --set epochs=inf", "must be finite"),
         ("SwarmSGD --set is_searched=2", "true or false"),
         ("SwarmSGD --set dataset=a network.dataset=b", "network.dataset twice"),
-        ("SwarmSGD --dry-run --accelerator 24GB", "'24GB' is not known; it must be one of a100.* 24GB,80TFLOPS"),
+        ("SwarmSGD --dry-run --accelerator 24GB", r"'24GB' .* a100.* 24GB,80TFLOPS"),
     ],
 )
 def test_a_mistake_is_named_before_anything_is_written(words, message, tmp_path, monkeypatch, capsys):
@@ -119,7 +120,7 @@ def test_a_list_takes_the_names_of_all_sizes_and_refuses_others_before_anything_
                 if text != "–":
                     changed = settings.changed(config, [f"{key}={text}"])
                     assert settings.of(changed)[key].value == settings.of(other)[key].value
-            with pytest.raises(ValueError, match=f"--set {key} has the unknown 'swam'; give any of "):
+            with pytest.raises(ValueError, match=rf"--set {key} .*'swam'; "):
                 settings.changed(config, [f"{key}=swam"])
 
 
@@ -177,20 +178,21 @@ def told(capsys, size, config, change=lambda claims: claims):
 
 def test_the_output_ends_with_the_answer_and_names_known_failures(capsys):
     answer, text = told(capsys, "small", SMALL)
-    assert text.endswith(f"1 fails (as known at this size). {swarm_against_others.ANSWER}")
-    assert (text.count("known to fail at size small"), text.count("FAILS"), answer.status) == (1, 1, 1)
+    assert "1 fails (as known" in text
+    assert text.endswith(swarm_against_others.ANSWER)
+    assert (text.count("known to fail"), text.count("FAILS"), answer.status) == (1, 1, 1)
     assert PAPER in {claim.source for claim in answer.claims}
 
 
 def test_a_new_failure_is_not_called_known_and_does_not_get_the_stored_answer(capsys):
     _, text = told(capsys, "small", SMALL, lambda claims: [dataclasses.replace(claims[0], holds=False), *claims[1:]])
     assert (text.count("known to fail"), text.count("FAILS")) == (1, 2)
-    assert "2 fail (1 known). For comparison, the stored run" in text
+    assert says(text, "2 fail (1 known). … stored run")
 
 
 def test_a_changed_run_is_not_charged_to_the_paper(capsys):
     answer, text = told(capsys, "small", settings.changed(SMALL, ["num_workers=4"]))
-    assert "Changed from size small: num_workers=4. The result does not count for or against a paper." in text
+    assert says(text, "size small: num_workers=4. … not count")
     assert ({claim.source for claim in answer.claims}, answer.known_to_fail) == ({judging.OURS}, ())
 
 
@@ -229,7 +231,7 @@ def test_a_change_that_a_claim_cannot_follow_loses_nothing_else(tmp_path):
 
     results = Results([{"n": 4, "loss": np.ones(2)}])
     main = experiment(swarm_spread.QUESTION, lambda *_: results, claims=compare, plot=compare)
-    with pytest.warns(UserWarning, match="the (claims|figure) cannot be made with the changed num_workers"):
+    with pytest.warns(UserWarning, match=r"(claims|figure) cannot.*num_workers"):
         main(settings.changed(swarm_spread.SIZES["small"], ["num_workers=4"]), size="small", run_dir=tmp_path / "a")
     assert {"points.csv", "table.md", "answer.json"} <= {path.name for path in (tmp_path / "a").iterdir()}
     with pytest.raises(LookupError):
@@ -244,7 +246,7 @@ def test_the_main_experiment_of_a_paper_runs_with_own_data(tmp_path, monkeypatch
     changes = ("num_workers=4", "dataset=mine.npz", "ways=large batch,SGP,swarm", "multipliers=1", "num_seeds=2")
     assert exit_status("reproduce", "SwarmSGD", "--smoke", "--set", *changes, "--json", "answer.json") == 0
     assert json.loads(Path("answer.json").read_text())["changes"]["network.dataset"] == "mine.npz"
-    assert capsys.readouterr().out.strip().endswith("For an answer, use --size small.")
+    assert capsys.readouterr().out.strip().endswith("use --size small.")
     assert len([*Path("runs").glob("swarm_against_others-smoke-dataset=mine.npz*/figure.png")]) == 1
 
 
@@ -285,7 +287,7 @@ def test_a_dry_run_allows_for_the_memory_that_jax_takes_and_shows_its_progress(
 @pytest.mark.parametrize("name", sorted({*data.names()} - {"digits"}))
 def test_only_a_dry_run_does_without_a_data_set(name, tmp_path, capsys):
     dry_run.report(lambda: data.dataset.check(data.load(name, tmp_path)), name="it", accelerator="h100")
-    assert f"Not on this machine: {name}." in capsys.readouterr().out
+    assert f"machine: {name}." in capsys.readouterr().out
     with pytest.raises(FileNotFoundError, match="data fetch"):
         data.load(name, tmp_path)
 

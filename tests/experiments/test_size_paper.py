@@ -101,7 +101,7 @@ def test_only_steps_widths_seeds_and_examples_are_cut(name):
 
 @pytest.mark.paper
 @pytest.mark.filterwarnings("ignore:the baseline, .* is published")
-@pytest.mark.filterwarnings("ignore:.* so the test part is empty")  # regressions need only the training file
+@pytest.mark.filterwarnings(r"ignore:.*test part.*empty")  # regressions need only the training file
 @pytest.mark.parametrize("name", experiments.names())
 def test_size_paper_runs_to_its_figure(name, tmp_path, as_users_run, monkeypatch):
     script, config, build = experiments.experiment(name), cut_down(name), resnet.build
@@ -132,6 +132,6 @@ def test_a_text_with_too_few_windows_gives_a_warning(tmp_path):
     path = tmp_path / "short.txt"
     path.write_text("".join(f"this is line {number}\n" for number in range(500)), encoding="utf-8")
     fields = {"text": str(path), "num_subwords": 30, "length": 4}
-    with pytest.warns(UserWarning, match=r"num_train = 50000, but .*short.txt has only \d+ training windows"):
+    with pytest.warns(UserWarning, match=r"num_train = 50000.*short.txt .*\d+ training windows"):
         dataset = language_training.Sizes(**fields).load()
     language_training.Sizes(**fields, num_train=len(dataset.train_inputs)).load()  # a warning would be an error

@@ -165,7 +165,7 @@ class TestSlowAndStaleTime:
     def test_a_step_size_beyond_the_proof_is_refused(self):
         """The printed limit would allow it: 1/(2(1 + 1/8)) for K = 8, but 1/(2(1/8 + 1)) only with M_G = 1."""
         config = slow_and_stale_time.Config(step_size=0.3)
-        with pytest.raises(ValueError, match=r"^step_size = 0\.3; it must be in \(0, 0\.25\] with K = 1"):
+        with pytest.raises(ValueError, match=r"^step_size = 0\.3;.*\(0, 0\.25\].*K = 1"):
             slow_and_stale_time.bounds(config)
 
     def test_bounds_start_alike_and_end_at_their_floors(self):

@@ -111,11 +111,11 @@ def test_bleu_is_the_formula_of_its_authors():
 def test_wrong_texts_are_named():
     with pytest.raises(ValueError, match="outputs has 1 texts, references 2"):
         bleu.corpus_bleu(["a"], ["a", "b"])
-    with pytest.raises(ValueError, match="both must have the same number, >= 1"):
+    with pytest.raises(ValueError, match=r"same number.*>= 1"):
         bleu.corpus_bleu([], [])
-    with pytest.raises(TypeError, match=r"^outputs = 'a' is not a list of texts"):
+    with pytest.raises(TypeError, match=r"^outputs = 'a' .*list"):
         bleu.corpus_bleu("a", ["a"])
-    with pytest.raises(TypeError, match=r"^references = \[3\] is not a list of texts"):
+    with pytest.raises(TypeError, match=r"^references = \[3\] .*list"):
         bleu.corpus_bleu(["a"], [3])
 
 

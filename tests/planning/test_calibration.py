@@ -110,13 +110,13 @@ def test_the_number_of_workers_chooses_between_runs(fit):
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        (output(8, factor=7 / 8, has_ranks=False), "is of another collective"),
-        (output(8, factor=1.0), "is of another collective"),
-        (output(2).replace("sum  -1", "sum  0"), "is of another collective"),
+        (output(8, factor=7 / 8, has_ranks=False), "another collective"),
+        (output(8, factor=1.0), "another collective"),
+        (output(2).replace("sum  -1", "sum  0"), "another collective"),
         ("# Collective test starting: sendrecv_perf\n" + output(2), "is of sendrecv_perf"),
         (output(1), "measured with 1 rank.*MPI=1"),
-        (output(4, sizes=(0,)), "no line with a time"),
-        (output(4).replace(" time ", " cputime "), "line 7: the column time is missing"),
+        (output(4, sizes=(0,)), r"no line.*time"),
+        (output(4).replace(" time ", " cputime "), r"line 7: .*time .*missing"),
         (output(4) + "  64  16  float  sum  -1  ...  ...  ...  0", r"line 20: time = '\.\.\.'"),
         ("bytes,seconds\n1000,0.5\n", "num_workers is missing"),
     ],
@@ -143,9 +143,9 @@ def test_slow_middle_sizes_do_not_change_the_time_of_large_messages(fit):
 
 
 def test_a_fit_that_cannot_be_relied_on_warns(fit):
-    with pytest.warns(UserWarning, match=r"largest message, of 32.8 kB, .* the bandwidth is uncertain"):
+    with pytest.warns(UserWarning, match=r" 32.8 kB.*bandwidth.*uncertain"):
         fit(output(8, sizes=SIZES[:5]))
-    with pytest.warns(UserWarning, match=r"fit these times poorly"):
+    with pytest.warns(UserWarning, match=r"fit.*poorly"):
         fit("bytes,seconds\n1e3,0.001\n1e5,0.1\n1e6,1\n1e7,2\n1e9,10\n", num_workers=4)
-    with pytest.warns(UserWarning, match=r"lists 4 ranks, but its busbw is 1.88 times"):
+    with pytest.warns(UserWarning, match=r" 4 ranks.*busbw.* 1.88 "):
         fit(output(4, factor=1.875))

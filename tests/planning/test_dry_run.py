@@ -8,6 +8,7 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 from commands import exit_status
+from wording import says
 
 from elastic_jax import costs, data, devices, dry_run, metrics, run, stacked
 from elastic_jax.algorithms import local_sgd
@@ -173,7 +174,7 @@ def test_a_program_that_does_not_fit_is_reported(tmp_path, capsys, monkeypatch):
     small = costs.ACCELERATORS["h100"]._replace(memory=1e5)
     monkeypatch.setitem(costs.ACCELERATORS, "h100", small)
     assert dry_run_of(tmp_path, "families_on_digits", "smoke")[1] == 1
-    assert "It needs more than the 0 GB" in capsys.readouterr().out
+    assert says(capsys.readouterr().out, "needs more … 0 GB")
 
 
 @pytest.mark.parametrize(

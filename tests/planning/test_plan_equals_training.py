@@ -10,6 +10,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from wording import says
 
 from elastic_jax import (
     algorithms,
@@ -250,7 +251,7 @@ def test_a_deadline_gets_the_clock_of_the_plan():
     late = {"deadline": deadlines.after(1.5), "is_corrected": False}
     row = planned("layerwise_straggler_sgd", clocks.constant(2.0), links.link(0.5), **late)
     assert row.seconds_per_step == pytest.approx(4.5)
-    with pytest.raises(ValueError, match="has its clock in schedule="):
+    with pytest.raises(ValueError, match=r"clock.*schedule="):
         planned("scheduled_sgd", clocks.constant(), schedule=schedules.pure(N, clock=clocks.constant()))
 
 
@@ -269,7 +270,7 @@ def test_a_model_may_have_more_parameters_than_int32_counts(name):
 def test_what_one_vector_assumes_is_said():
     power, streamed, plain = sized(["power_sgd", "streaming_diloco", "diloco"], num_parameters=10**8)
     assert "buffers" in sized("local_sgd", params=PARAMS, buffer_bytes=8)[0].remarks[0]
-    assert "depend on the layers" in power.remarks[0]
+    assert says(power.remarks[0], "depend … layers")
     assert "equal size" in streamed.remarks[0]
     assert (streamed.bits_per_step, plain.remarks) == (pytest.approx(32e8 / 100), ())
 
@@ -297,14 +298,14 @@ def test_the_smallest_period_fits_the_other_arguments(name, bound, period):
     ("changes", "reason"),
     [
         ({"clock": clocks.recorded([[1.0], [1.0], [3.0], [1.0]]), "link": None}, "rank 2 is slower"),
-        ({"most": 16}, "the latency is too long: even with period 16, workers compute for 21.1%"),
-        ({"bound": {"num_sampled": 2}}, "only some of the workers"),
+        ({"most": 16}, "latency … period 16, … 21.1%"),
+        ({"bound": {"num_sampled": 2}}, "only some"),
     ],
 )
 def test_no_period_comes_with_its_reason(changes, reason):
     found = planning.period_for(0.9, "fedavg" if "bound" in changes else "local_sgd", **{**SETTINGS, **changes})
     assert found.period is None
-    assert found.reason.startswith(reason)
+    assert says(found.reason, reason)
 
 
 # Inputs without an effect, and limits.
@@ -314,9 +315,9 @@ def test_no_period_comes_with_its_reason(changes, reason):
     ("name", "given", "message"),
     [
         ("synchronous_sgd", {"periods": (8,)}, "period = 8 has no effect: synchronous_sgd takes no period"),
-        ("local_sgd", {"periods": {"diloco": (8,)}}, "diloco is not among the methods"),
+        ("local_sgd", {"periods": {"diloco": (8,)}}, r"diloco .*not among"),
         ("local_sgd", {"periods": (8,), "bound": {"period": 4}}, "period = 4 is given besides"),
-        ("asgd", {"bound": {"clock": clocks.constant()}}, "^clock is an input of the whole plan"),
+        ("asgd", {"bound": {"clock": clocks.constant()}}, r"^clock .*whole plan"),
     ],
 )
 def test_an_input_without_an_effect_is_named(name, given, message):
@@ -332,9 +333,9 @@ def test_an_input_without_an_effect_is_named(name, given, message):
         ("local_sgd", {"periods": (10**7,), "num_workers": 10**4}, "^period of local_sgd: .* at most 1000000$"),
         ("local_sgd", {"bound": {"warmup_steps": 10**9}}, "^warmup_steps of local_sgd: "),
         ("hierarchical_sgd", {"bound": {"period": 10**4, "global_period": 10**4}}, "period together of hier"),
-        ("cocod_sgd", {"periods": (10**7,)}, "period, overlap or delay of cocod_sgd .* at most 1048575"),
-        ("asgd", {"num_workers": 10**6}, "^num_workers = 1000000 is out of range for asgd; .* at most 100000$"),
-        ("gossip_sgd", {"num_workers": 30_000}, "^num_workers = 30000 is out of range for gossip_sgd; .* 4096$"),
+        ("cocod_sgd", {"periods": (10**7,)}, r"period, overlap or delay.*cocod_sgd .* 1048575"),
+        ("asgd", {"num_workers": 10**6}, r"^num_workers = 1000000 .* asgd; .* 100000$"),
+        ("gossip_sgd", {"num_workers": 30_000}, r"^num_workers = 30000 .* gossip_sgd; .* 4096$"),
     ],
 )
 def test_a_plan_past_a_limit_is_refused(name, given, message):

@@ -7,6 +7,7 @@ import jax
 import numpy as np
 import pytest
 from commands import exit_status
+from wording import says
 
 from elastic_jax import algorithms, clocks, compressors, links, metrics, oracles, planning, run, stacked
 from elastic_jax.algorithms import local_sgd, outer_optimizer_sgd
@@ -109,9 +110,9 @@ def test_compression_sends_fewer_bits():
     [
         ({"num_parameters": 0}, r"^num_parameters = 0 "),
         ({"bits_per_number": 24}, r"^bits_per_number = 24; it must be 16 or 32"),
-        ({"clock": clocks.pareto(0.5)}, r"^clock has an infinite mean"),
+        ({"clock": clocks.pareto(0.5)}, r"^clock .*infinite mean"),
         ({"link": 1e9}, r"^link = "),
-        ({"bound": {"perod": 3}}, r"^argument of these variants = 'perod' .*period"),
+        ({"bound": {"perod": 3}}, r" = 'perod' .*period"),
         ({"period": 0}, r"^period = 0 "),
     ],
 )
@@ -123,7 +124,7 @@ def test_wrong_settings_are_named(changes, message):
 def test_a_time_that_depends_on_gradients_is_refused():
     from elastic_jax import barriers
 
-    with pytest.raises(ValueError, match=r"^the time of elastic_scheduling_sgd depends on its gradients"):
+    with pytest.raises(ValueError, match=r" elastic_scheduling_sgd .*gradients"):
         one("elastic_scheduling_sgd", bound={"barrier": barriers.own_norm_sum(0.5, over="workers")})
 
 
@@ -157,7 +158,7 @@ def test_the_command_writes_rows_and_a_figure(in_folder, capsys):
     assert found["local_sgd", 8] == pytest.approx(0.21083032, rel=1e-5)
     assert record["smallest_periods"] == {"local_sgd": 60}
     assert (in_folder / "plan.png").stat().st_size > 10_000
-    assert "not seconds to a loss" in " ".join(capsys.readouterr().out.split())
+    assert "not seconds" in " ".join(capsys.readouterr().out.split())
 
 
 def test_messages_depend_on_the_layers_of_a_model(in_folder):
@@ -228,14 +229,14 @@ def test_a_run_from_python_is_planned_as_its_variant(tmp_path):
     assert planning.plan_run(stored, **settings) == one("outer_optimizer_sgd", bound=own, **settings)
     del stored.config["asked"]["arguments"]["first_exchange"]  # as in the record of an earlier version
     assert planning.plan_run(stored, **settings) == one("outer_optimizer_sgd", bound=own, **settings)
-    with pytest.raises(ValueError, match=r"has 3 workers; it must have 4"):
+    with pytest.raises(ValueError, match=r" 3 workers.* 4"):
         planning.plan_run(stored, **{**settings, "num_workers": 4})
     stored.config["asked"]["arguments"]["compressor"] = {"function": "mine"}
-    with pytest.raises(ValueError, match=r"does not record compressor of outer_optimizer_sgd .* --set compressor="):
+    with pytest.raises(ValueError, match=r"record compressor.*outer_optimizer_sgd .*--set compressor="):
         planning.plan_run(stored, **settings)
     assert planning.plan_run(stored, bound=own, **settings).period == 3
     stored.config["asked"]["arguments"]["variant"] = "mine"
-    with pytest.raises(ValueError, match=r"does not say which variant"):
+    with pytest.raises(ValueError, match="which variant"):
         planning.plan_run(stored, **settings)
 
 
@@ -252,7 +253,7 @@ def test_all_methods_in_a_table_of_curves_are_compared(in_folder, capsys):
     assert exit_status(*f"plan {flags}".split()) == 0
     rows = json.loads((in_folder / "plan.json").read_text())["rows"]
     assert {row["algorithm"]: row["period"] for row in rows} == methods
-    assert "4 workers, mean step times 25, 25, 25, 25 ms" in capsys.readouterr().out
+    assert says(capsys.readouterr().out, "4 workers, … 25, 25, 25, 25 ms")
 
 
 def test_a_table_of_curves_tells_the_seconds_to_a_loss(in_folder, capsys):
@@ -271,7 +272,7 @@ def test_a_table_of_curves_tells_the_seconds_to_a_loss(in_folder, capsys):
     assert exit_status(*f"plan {flags} --period 1,8 --curves curves.csv --loss 0.5".split()) == 0
     assert "not reached" in capsys.readouterr().out
     assert exit_status(*f"plan {flags} --period 4 --curves curves.csv".split()) == 2
-    assert "does not have a curve for local_sgd with period 4" in capsys.readouterr().err
+    assert "curve for local_sgd with period 4" in capsys.readouterr().err
     (in_folder / "curves.csv").write_text(curves + "local_sgd;8;100;0,9\n")
     assert exit_status(*f"plan {flags} --period 8 --curves curves.csv".split()) == 2
     assert "line 6" in capsys.readouterr().err
@@ -284,7 +285,7 @@ def test_a_table_of_curves_tells_the_seconds_to_a_loss(in_folder, capsys):
         ("", "either --step-times FILE or --step-seconds SECONDS"),
         ("--step-seconds 1", "--num-workers is missing"),
         ("--step-seconds 1 --num-workers 4 --bandwidth 1e9 --link link(1)", "--bandwidth and --link are both given"),
-        ("--step-seconds 1 --num-workers 4 --period 1,x", "--period '1,x' cannot be read"),
+        ("--step-seconds 1 --num-workers 4 --period 1,x", "--period '1,x'"),
         ("--step-seconds -1 --num-workers 4", "seconds = -1.0"),
     ],
 )

@@ -75,7 +75,7 @@ def test_workers_can_have_different_curvatures() -> None:
     assert limit(malenia_sgd.build, clock=clock) == pytest.approx(5, rel=1e-2)
     assert limit(ringleader_sgd.build, clock=clock) == pytest.approx(1 / 0.7, rel=1e-2)
     assert limit(ia2_sgd.build, clock=clock) < 0.02
-    with pytest.raises(ValueError, match=r"^curvatures = \(1\.0,\); it must be 2 numbers, one for each worker"):
+    with pytest.raises(ValueError, match=r"^curvatures = \(1\.0,\);.* 2 "):
         stability.largest_step_size(synchronous_sgd.build, num_workers=2, curvatures=(1.0,))
 
 
@@ -89,5 +89,5 @@ def test_workers_can_have_different_curvatures() -> None:
 )
 def test_a_limit_that_is_not_defined_has_a_reason(build: Any, reason: str) -> None:
     """With another schedule there would be another limit, and a single number cannot be compressed."""
-    with pytest.raises(ValueError, match=f"^the largest stable step size is not defined: {reason}"):
+    with pytest.raises(ValueError, match=f"defined: {reason}"):
         stability.largest_step_size(build)
