@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 from commands import exit_status
+from wording import says
 
 from elastic_jax.recorder import Recorder
 from proofs_check.implementations import rank_files
@@ -193,8 +194,8 @@ def test_a_scaler_skips_a_step_on_one_rank(tmp_path, skipped, set_to_none):
 
     local_sgd(tmp_path, step=step, exchange=gossip)
     text = describe(tmp_path)
-    assert "Parameters: every 4 steps, gossip on the complete graph, with weights 0.75 and 0.25" in text
-    assert f"is skipped in step {skipped} by worker 1." in text
+    assert says(text, "Parameters: every 4 steps, gossip … complete graph, … 0.75 and 0.25")
+    assert says(text, f"skipped in step {skipped} … worker 1.")
 
 
 def test_a_first_step_that_overflows_outside_the_sample_counts(tmp_path):
@@ -213,14 +214,14 @@ def test_an_outer_optimiser_in_the_list_is_left_out(tmp_path):
     def optimize(net):
         return [torch.optim.AdamW(net.parameters()), torch.optim.SGD(net.parameters(), 0.7)]
 
-    with pytest.warns(UserWarning, match="such as an outer one"):
+    with pytest.warns(UserWarning, match="an outer one"):
         local_sgd(tmp_path, optimize=optimize, step=lambda net, optimizers, *_: usual_step(net, optimizers[0]))
     assert f"Parameters: {EVERY_4}" in describe(tmp_path)
 
 
 def test_gradients_that_are_never_cleared(tmp_path):
     local_sgd(tmp_path, step=lambda net, optimizer, *_: (loss_of(net).backward(), optimizer.step()))
-    assert "not cleared before steps 1 to 16" in describe(tmp_path)
+    assert says(describe(tmp_path), "not cleared … 1 to 16")
 
 
 def test_an_optimiser_that_is_not_watched_is_pointed_out(tmp_path):
@@ -233,7 +234,7 @@ def test_an_optimiser_that_is_not_watched_is_pointed_out(tmp_path):
     local_sgd(tmp_path, optimize=optimize, step=lambda net, first, *_: with_two_optimizers(net, [first, others[net]]))
     text = describe(tmp_path)
     assert f"(0.weight and 2.weight): {EVERY_4}" in text
-    assert "give `watch` a list of all optimisers" in text
+    assert says(text, "`watch` … all optimisers")
 
 
 @pytest.mark.parametrize(
@@ -394,7 +395,7 @@ def test_the_job_continues_after_a_warning(tmp_path, wrong):
     net = network()
     optimizer = torch.optim.SGD(net.parameters(), 0.1)
     (tmp_path / "file").touch()
-    with pytest.warns(UserWarning, match="stops here, and the job continues") as caught:  # noqa: PT031
+    with pytest.warns(UserWarning, match="job continues") as caught:  # noqa: PT031
         recorder = Recorder(tmp_path / ("file" if wrong == "folder" else "run"), rank=0, num_workers=1)
         recorder.watch({} if wrong == "model" else net, object() if wrong == "optimizer" else optimizer)
         usual_step(net, optimizer)

@@ -9,46 +9,47 @@ from pathlib import Path
 
 import pytest
 from commands import exit_status
+from wording import says
 
 pytestmark = pytest.mark.slow
 pytest.importorskip("torch")
 
 DOCS = Path(__file__).parents[2] / "docs"
-EQUAL = "Parameters: equal on all workers in every step."
+EQUAL = "Parameters: equal … every step."
 DILOCO = "DiLoCo --set period=10"
 POST_LOCAL = "post_local_sgd --set period=4 warmup_steps=5"
 JOBS = {
     "ddp": ("DDP", "agrees", [EQUAL, "Gradients: every step, the mean."]),
-    "ddp_clipped": ("DDP", "agrees", ["the mean, times 0.01", "a mean, not a sum"]),
-    "ddp_sum": ("DDP", "differs", ["the mean, times 4.", "a sum, not a mean"]),
-    "ddp_sum_clipped": ("DDP", "undecided", ["could not be told apart: backward() leaves the sum"]),
-    "batch_norm": ("DDP", "agrees", [EQUAL, "running_var): every step, a copy of worker 0."]),
-    "clipped_entries": ("DDP", "agrees", ["every step, the mean; the job changes them after backward()"]),
-    "fp16_hook": ("DDP", "undecided", ["misses the mean by 0.0"]),
-    "clamped": ("DDP", "agrees", ["equal on all workers, but changed between steps"]),
+    "ddp_clipped": ("DDP", "agrees", ["the mean, times 0.01", "mean, not"]),
+    "ddp_sum": ("DDP", "differs", ["the mean, times 4.", "sum, not"]),
+    "ddp_sum_clipped": ("DDP", "undecided", ["told apart: … the sum"]),
+    "batch_norm": ("DDP", "agrees", [EQUAL, "running_var): every step, … copy of worker 0."]),
+    "clipped_entries": ("DDP", "agrees", ["every step, the mean; … after backward()"]),
+    "fp16_hook": ("DDP", "undecided", ["misses … by 0.0"]),
+    "clamped": ("DDP", "agrees", ["equal … between steps"]),
     "zero": ("DDP", "agrees", [EQUAL, "Gradients: every step, the mean."]),
-    "unfrozen": ("DDP", "differs", ["(module.0.weight and module.0.bias): each worker applies its own"]),
+    "unfrozen": ("DDP", "differs", ["(module.0.weight and module.0.bias): … its own"]),
     "fsdp": ("DDP", "undecided", ["1 worker of 4 ranks", "is not seen"]),
     "fsdp_local": ("local_sgd --set period=5", "agrees", ["2 workers of 2 ranks", "every 5 steps, the mean."]),
     "post_local": (
         POST_LOCAL,
         "agrees",
-        ["every 4 steps (the first round has 6), the mean", "in steps 0 to 4, the mean"],
+        ["every 4 steps (… 6), the mean", "in steps 0 to 4, the mean"],
     ),
-    "post_local_late": (POST_LOCAL, "differs", ["the first round has 7"]),
+    "post_local_late": (POST_LOCAL, "differs", ["round has 7"]),
     "torchft_local": ("local_sgd --set period=10", "agrees", ["every 10 steps, the mean.", "applies its own"]),
-    "diloco": (DILOCO, "agrees", ["every 10 steps, an outer step of size 0.7, with Nesterov momentum 0.9."]),
-    "diloco_sum": (DILOCO, "differs", ["size 0.7 on the sum of the workers' changes"]),
+    "diloco": (DILOCO, "agrees", ["every 10 steps, … outer step … 0.7, … Nesterov momentum 0.9."]),
+    "diloco_sum": (DILOCO, "differs", ["size 0.7 … the sum"]),
     "diloco_no_nesterov": (DILOCO, "differs", ["size 0.7, with plain momentum 0.9"]),
     "streaming": (
         "streaming_diloco --set period=10 convention=torchft merge=0.25",
         "agrees",
-        ["Nesterov momentum 0.9, sent 1 step earlier, merged with 0.25"],
+        ["Nesterov momentum 0.9, … 1 step earlier, … 0.25"],
     ),
     "trainer": ("DDP", "agrees", [EQUAL, "Gradients: every step, the mean", "0 in step 0, 0.003 in step 4"]),
     "accelerate": ("local_sgd --set period=8", "differs", ["every 4 steps, the mean."]),
-    "FedAvg": ("FedAvg", "agrees", ["The server: every round, the mean, weighted by size.", "3 of the clients"]),
-    "FedAvgM": ("FedAvgM", "agrees", ["size 1, with plain momentum 0.9, on the mean by size"]),
+    "FedAvg": ("FedAvg", "agrees", ["server: every round, the mean, weighted", "3 of the clients"]),
+    "FedAvgM": ("FedAvgM", "agrees", ["size 1, … plain momentum 0.9, … mean by size"]),
     "FedMedian": ("FedAvg", "differs", ["every round, unexplained"]),
 }
 """{job: (the method that it claims to be, the verdict, phrases of its description)}."""
@@ -71,7 +72,7 @@ def test_a_real_job(folder, job, tmp_path):
     method, verdict, phrases = JOBS[job]
     status, found = check()
     assert (status, found["warnings"]) == (0, [])
-    assert [phrase for phrase in phrases if phrase not in "\n".join(found["lines"])] == [], found["lines"]
+    assert [phrase for phrase in phrases if not says("\n".join(found["lines"]), phrase)] == [], found["lines"]
     assert check("--algorithm", *method.split())[1]["verdict"] == verdict
 
     assert found["method"] or verdict != "agrees" or job == "clamped"

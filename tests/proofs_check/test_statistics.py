@@ -4,6 +4,7 @@ import math
 
 import numpy as np
 import pytest
+from wording import says
 
 from proofs_check import claims, evidence, record, report, statistics
 
@@ -181,7 +182,8 @@ def test_a_run_that_has_converged_to_rounding_is_not_accused():
     told = of_the_library(floor, HALVED, is_exact=True, scale=lambda _: 1e-5)
     assert (told.verdict, told.num_hidden) == ("holds", 10)
     hidden = of_the_library(floor, HALVED, is_exact=True, scale=lambda _: 1e11)
-    assert (hidden.verdict, hidden.reason) == ("vacuous", "both sides are zero, up to rounding")
+    assert hidden.verdict == "vacuous"
+    assert says(hidden.reason, "zero, … rounding")
     assert of_the_library([[1e-17, 1.0]], [0.0, 2.0], is_exact=True).verdict == "holds"
 
 

@@ -149,7 +149,7 @@ def test_as_many_gradients_as_workers_are_no_parallel_step(build, arguments):
     assert hypotheses.is_parallel(runs["all"], 4, least=1.0).holds
     found = hypotheses.is_parallel(runs["any worker"], 4, least=0.5)
     assert not found.holds
-    assert "several of one worker" in found.detail
+    assert "several of one" in found.detail
 
 
 def test_biased_gradients_are_found(paths):

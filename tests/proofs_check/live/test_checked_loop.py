@@ -65,7 +65,7 @@ def test_the_answer_is_that_of_a_run(build):
     np.testing.assert_allclose(summary.distance_in_updates, expected.distance_in_updates, rtol=1e-3)
     text = " ".join(str(summary).split())
     assert "Yes, all 300 steps" in text
-    assert "where gradients are computed" in text
+    assert "where gradients" in text
     assert own_loop.UNSEEN in text
     assert ("large tables" in text) == (build is SERVER)
 

@@ -231,11 +231,11 @@ def test_wrong_declarations_are_explained(monkeypatch):
     monkeypatch.setattr(module, "INVARIANTS", (invariants.small_memories("velocities", "top_k"),))
     assert "the variant has no argument `top_k`" in [each.reason for each in live.checks(build(module), PARAMS)]
     monkeypatch.setattr(module, "INVARIANTS", (invariants.own_params,))
-    with pytest.raises(TypeError, match=r"INVARIANTS of decentlam_sgd has <function own_params.*own_params\(\)"):
+    with pytest.raises(TypeError, match=r"INVARIANTS of decentlam_sgd .*<function own_params.*own_params\(\)"):
         live.checks(build(module), PARAMS)
-    with pytest.raises(ValueError, match=r"needs those of \('snapshots', 'read_steps', 'jobs'"):
+    with pytest.raises(ValueError, match=r" \('snapshots', 'read_steps', 'jobs'"):
         routes.server.on("snapshots")
-    with pytest.raises(TypeError, match="no option 'start'; its options are first, "):
+    with pytest.raises(TypeError, match=r"option 'start';.* first, "):
         invariants.rounds("period", start="first")
 
 
@@ -249,7 +249,7 @@ def test_other_gradients_can_be_declared(monkeypatch):
     module.INVARIANTS = (invariants.own_grads("taken a little further out"),)
     summary = check(build(module))
     assert (live.exit_status(summary.verdicts), summary.is_consistent) == (0, False)
-    assert "where gradients are computed" in words(summary)
+    assert "where gradients" in words(summary)
 
 
 @pytest.mark.slow

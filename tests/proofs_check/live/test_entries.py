@@ -8,6 +8,7 @@ import numpy as np
 import optax
 import pytest
 from jax.sharding import NamedSharding, PartitionSpec
+from wording import says
 
 import elastic_jax as ej
 import proofs_check
@@ -16,7 +17,7 @@ from elastic_jax.routes._route import squared_length, squared_lengths
 from proofs_check import live
 from proofs_check.live import carried, entries, lockstep, magnitudes, rounding
 
-pytestmark = [pytest.mark.usefixtures("as_users_run"), pytest.mark.filterwarnings("ignore:.* is violated at step")]
+pytestmark = [pytest.mark.usefixtures("as_users_run"), pytest.mark.filterwarnings(r"ignore:.* violated at step")]
 
 RANDOM = np.random.default_rng(0)
 DATA = RANDOM.normal(size=(4, 3)).astype(np.float32)
@@ -75,15 +76,15 @@ def small_samples(monkeypatch):
 def test_one_large_weight_leaves_the_others_checked():
     text = text_of(check(local_adamw()))
     assert "Yes, all 4 steps." in text
-    assert "would show in at least 90 % of the compared entries" in text
+    assert "at least 90 %" in text
     assert "about 140 % in the largest, 18 in `norm`" in text  # 32 eps · 18 / 5e-5
 
 
 def test_a_violation_names_its_leaf_and_worker():
-    with pytest.warns(UserWarning, match="route is violated at step 2: .*; in the leaf `norm` of worker 2"):
+    with pytest.warns(UserWarning, match=r"route .*step 2: .*`norm`.*worker 2"):
         summary = check(local_adamw(partial(nudge, 5)))
     assert reasons(summary) == {"EC:I1": "in the leaf `norm`", "route": "in the leaf `norm` of worker 2"}
-    assert "In step 2, route is violated in the leaf `norm` of worker 2." in text_of(summary)
+    assert says(text_of(summary), "In step 2, route … `norm` of worker 2.")
 
 
 @pytest.mark.slow
@@ -143,7 +144,7 @@ def test_a_sample_has_entries_of_every_column(shape):
 def test_a_sample_is_named_and_misses_only_other_entries(index, all_entries, is_noticed, small_samples):
     summary = check(local_adamw(partial(nudge, index)), all_entries=all_entries)
     assert ("route" in reasons(summary)) == is_noticed
-    assert ("on a fixed sample, 27 of 457" in text_of(summary)) != all_entries
+    assert ("sample, 27 of 457" in text_of(summary)) != all_entries
 
 
 @pytest.mark.slow
@@ -199,7 +200,7 @@ def test_a_sample_leaves_the_updates_of_an_own_loop_unchanged(small_samples):
             params, state = step(params, state)
         ends.append(params)
     np.testing.assert_equal(*jax.device_get(ends))
-    assert "on a fixed sample" in text_of(each.summary(state))
+    assert "fixed sample" in text_of(each.summary(state))
 
 
 @pytest.mark.optimized

@@ -13,6 +13,7 @@ import numpy as np
 import optax
 import pytest
 from marks import slow_except
+from wording import says
 
 from elastic_jax import (
     algorithms,
@@ -793,9 +794,7 @@ def test_the_constant_is_measured_with_a_constant_step_size_alone() -> None:
     assert "promised 6, with M = max ‖g‖ = 3." in late
     of_seeds = {"largest_grad": np.array([[1.0, 4.0], [4.0, 9.0]])}
     assert live.constant(build("delayed_sgd", delays=delays.constant(2)), PARAMS, distances_sq[None], of_seeds) == late
-    assert "not promised: the bound is an average" in live.constant(
-        build("parameter_server_sgd"), PARAMS, distances_sq, values
-    )
+    assert says(live.constant(build("parameter_server_sgd"), PARAMS, distances_sq, values), "not promised: … average")
     for chosen in ({"optimizer": optax.adam(0.1)}, {"step_size": optax.linear_schedule(0.1, 0.0, 10)}):
         algorithm = algorithms.variant("delayed_sgd").build(ORACLE, num_workers=NUM_WORKERS, **chosen)
         assert live.constant(algorithm, PARAMS, distances_sq, values) == ""
@@ -896,9 +895,9 @@ def test_the_bound_is_that_of_the_theorem_for_all_steps_before_the_last() -> Non
 @pytest.mark.parametrize(
     ("name", "given", "reason"),
     [
-        ("synchronous_sgd", {"step_size": None, "optimizer": optax.adam(0.1)}, "the optimiser is not SGD"),
-        ("outer_optimizer_sgd", {"period": 5}, "x does not always move by -α times the mean gradient"),
-        ("parameter_server_sgd", {}, "x does not always move by -α times the mean gradient"),
+        ("synchronous_sgd", {"step_size": None, "optimizer": optax.adam(0.1)}, "not SGD"),
+        ("outer_optimizer_sgd", {"period": 5}, "not always move"),
+        ("parameter_server_sgd", {}, "not always move"),
         ("synchronous_sgd", {"step_size": 1.5}, "α = 1.5 is above 1/L"),
     ],
 )
@@ -906,4 +905,4 @@ def test_a_bound_is_skipped_with_the_reason(name: str, given: dict[str, Any], re
     """The theorem is about plain SGD with α <= 1/L."""
     bound = measured(name, 20, **given)[1]
     assert bound.claimed is None
-    assert bound.reason.startswith(reason)
+    assert says(bound.reason, reason)

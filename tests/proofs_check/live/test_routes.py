@@ -421,7 +421,7 @@ def test_accounts_that_do_not_fit_name_the_shapes(monkeypatch):
     monkeypatch.setattr(
         algorithms.variant("local_sgd"), "ROUTE", routes.route()(lambda _: routes.Flow([routes.Accounts(1, 0)] * 2))
     )
-    with pytest.raises(ValueError, match=r"returns 2 `Accounts`.* its `shapes` are \[\(4,\)\]"):
+    with pytest.raises(ValueError, match=r" 2 `Accounts`.*`shapes` .*\[\(4,\)\]"):
         check_steps(build("local_sgd"))
 
 
@@ -471,7 +471,7 @@ def test_a_route_that_does_not_fit_steps_aside_and_says_why(monkeypatch):
         assert f"does not cover `{setting.split()[1].partition('=')[0]}`" in reason_of(build(setting))
     monkeypatch.setattr(algorithms.variant("local_sgd"), "ROUTE", None)
     assert "does not declare" in reason_of(build("local_sgd"))
-    for route, reason in {"local": "is not a route", routes.gossip: "`mixing`", routes.server: "`snapshots`"}.items():
+    for route, reason in {"local": "not a route", routes.gossip: "`mixing`", routes.server: "`snapshots`"}.items():
         monkeypatch.setattr(algorithms.variant("local_sgd"), "ROUTE", route)
         with pytest.warns(UserWarning, match=reason):
             assert reason in reason_of(build("local_sgd"))

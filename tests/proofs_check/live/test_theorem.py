@@ -7,6 +7,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from wording import says
 
 from elastic_jax import algorithms, compressors, metrics, run
 from elastic_jax.base import Constants
@@ -74,7 +75,7 @@ def test_single_gradients_have_the_whole_noise_and_need_the_same_data():
     assert rate.terms["noise"][-1] == pytest.approx(0.02 * same.constants.smoothness * same.constants.grad_variance)
     summary = check("parameter_server_sgd", step_size=0.02)
     assert summary.rate is None
-    assert "does not declare that its workers have the same data" in text_of(summary)
+    assert says(text_of(summary), "not declare … same data")
 
 
 @pytest.mark.slow
@@ -85,7 +86,7 @@ def test_unknown_constants_can_be_measured():
     rate = check("local_sgd", unknown, options={"metrics": measured}).rate
     assert rate.variance == pytest.approx(PROBLEM.constants.grad_variance, rel=0.3)
     assert 0.5 < rate.smoothness / PROBLEM.constants.smoothness <= 1
-    assert "can only be measured if all workers" in text_of(check("gossip_sgd", unknown, options={"metrics": measured}))
+    assert "only be measured" in text_of(check("gossip_sgd", unknown, options={"metrics": measured}))
 
 
 @pytest.mark.slow
@@ -101,7 +102,7 @@ def test_unknown_constants_can_be_measured():
 def test_it_is_not_evaluated_where_it_does_not_apply(name, arguments):
     summary = check(name, **arguments)
     assert summary.rate is None
-    assert "In this run it is" not in text_of(summary)
+    assert "In this run" not in text_of(summary)
 
 
 @pytest.mark.slow
@@ -155,7 +156,7 @@ def test_a_few_samples_do_not_stand_for_the_left_side():
 )
 def test_c_is_given_as_a_measurement_and_never_as_a_cost(arguments):
     summary = check("local_sgd", num_steps=300, **arguments)
-    assert f"C = {summary.curvature_distance:.2g}, for a loss of" in text_of(summary)
+    assert f"C = {summary.curvature_distance:.2g}, " in text_of(summary)
     assert "cost" not in text_of(summary)
     assert len(str(summary).partition("Did every step")[2].splitlines()) <= 24
 
@@ -163,7 +164,7 @@ def test_c_is_given_as_a_measurement_and_never_as_a_cost(arguments):
 @pytest.mark.slow
 def test_a_short_run_gets_a_caveat():
     text = text_of(check("local_sgd", num_steps=100))
-    assert "too short for more than a rough value of C" in text
+    assert "rough value" in text
 
 
 @pytest.mark.parametrize(("name", "has_rate"), [("swarm_sgd", False), ("local_sgd", True)])

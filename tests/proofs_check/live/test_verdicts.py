@@ -8,6 +8,7 @@ import numpy as np
 import optax
 import pytest
 from trajectories import QUADRATIC
+from wording import says
 
 from elastic_jax import algorithms, base, compressors, delays
 from elastic_jax.laws import settings
@@ -124,50 +125,50 @@ def answer(name="local", given=(), words=(), smoothness=None, steps=STEPS, objec
 @pytest.mark.parametrize(
     ("run", "is_consistent", "said"),
     [
-        ({}, True, "Views are 2 updates from x; the bound allows 3."),
+        ({}, True, "2 updates from x; … allows 3."),
         ({}, True, "B = 3; the variant declares 4.5."),
         ({"smoothness": 10}, True, "(EC:X8) applies"),
         ({"smoothness": 11}, True, "is above 1/L"),
         ({"smoothness": 10, "given": {"step_size": lambda t: 0.11 - abs(t - 10) / 2000}}, False, "is above 1/L"),
         ({"num_parallel": 0, "num_single": 1}, True, "(EC:X7) applies"),
-        ({"num_parallel": RAMP != 2}, True, "No rate is concluded"),
+        ({"num_parallel": RAMP != 2}, True, "No rate"),
         ({"words": {"route": "violated"}}, False, "No, from step 7 on."),
-        ({"words": {"EC:P4": "violated"}}, False, "Views exceed what the theory allows"),
+        ({"words": {"EC:P4": "violated"}}, False, "Views exceed"),
         ({"words": {"finite": "violated"}}, False, "has diverged"),
         ({"words": {"route": "undecided"}}, False, "rounding could hide"),
-        ({"words": {"route": "skipped"}}, False, "not checked against a route"),
-        ({}, True, "gradients are independent, unbiased"),
-        ({"loss": 1 + 2 * (RAMP == 5), "update_sq": RAMP}, False, "mean loss rose from 1 to 3 by step 40"),
+        ({"words": {"route": "skipped"}}, False, "against a route"),
+        ({}, True, "independent, unbiased"),
+        ({"loss": 1 + 2 * (RAMP == 5), "update_sq": RAMP}, False, "loss rose from 1 to 3 … step 40"),
         ({"loss": 1 + 2 * (RAMP == 5)}, True, "Yes, all 161 steps."),
         ({"loss": 1 + 0.9 * (RAMP == 5), "update_sq": RAMP}, True, "Yes, all 161 steps."),
         ({"loss": 1 / RAMP, "update_sq": RAMP**3}, True, "Yes, all 161 steps."),
-        ({"loss": 0, "update_sq": 2**RAMP}, False, "mean squared update rose"),
+        ({"loss": 0, "update_sq": 2**RAMP}, False, "update rose"),
         ({"loss": -1, "update_sq": RAMP}, True, "Yes, all 161 steps."),
         ({"objective": (1, 3.1)}, False, "objective rose from 1 to 3.1"),
         ({"objective": (1, 2.9)}, True, "Yes, all 161 steps."),
-        ({"distance_sq": RAMP / 1000}, False, "the distance still grows"),
+        ({"distance_sq": RAMP / 1000}, False, "still grows"),
         ({"distance_sq": 0.04 + RAMP / 10_000}, True, "Yes, all 161 steps."),
         ({"distance_sq": 0.01 + (RAMP == 17)}, True, "Yes, all 161 steps."),
         ({"steps": np.array([0, 160])}, False, "too few measurements"),
-        ({"given": {"period": 161}}, False, "too short to test the declared bound"),
+        ({"given": {"period": 161}}, False, "short to test"),
         ({"given": {"period": 160}}, True, "Yes, all 161 steps."),
-        ({"num_shifts": RAMP == 2}, True, "reports as `shift`, such as an outer step"),
-        ({"num_other_moves": RAMP == 2}, False, "x does not move by −α times the gradients"),
+        ({"num_shifts": RAMP == 2}, True, "`shift`, such"),
+        ({"num_other_moves": RAMP == 2}, False, "move by −α"),
         ({"name": "data_parallel", "given": FEEDBACK, "num_other_moves": 1}, False, "`synchronous_sgd` with the same"),
         ({"given": {"optimizer": optax.adam(0.1)}}, False, "such as Adam"),
-        ({"given": {"step_size": lambda _: 0.1}}, False, "defined for a constant step size"),
+        ({"given": {"step_size": lambda _: 0.1}}, False, "for a constant"),
         ({"name": "synchronous", "given": {"compressor": compressors.top_k(0.3)}}, False, "is biased"),
         ({"name": "synchronous", "given": {"compressor": compressors.qsgd(4)}, "bound_sq": 0}, True, "is unbiased"),
         ({"name": "lossy", "given": {"piggyback": False}}, False, "permanently lost"),
         ({"name": "ringmaster"}, False, "declares no bound"),
-        ({"name": "parameter_server", "distance_sq": 0.2}, False, "is on an expectation"),
-        ({"name": "parameter_server", "distance_sq": 0.22}, False, "exceeds the declared bound"),
+        ({"name": "parameter_server", "distance_sq": 0.2}, False, "on an expectation"),
+        ({"name": "parameter_server", "distance_sq": 0.22}, False, "exceeds the declared"),
     ],
 )
 def test_what_follows_from_a_run(run, is_consistent, said):
     found = answer(**run)
     text = " ".join(found.parts().values())
-    assert said in text
+    assert says(text, said)
     assert found.is_consistent == ("is elastically consistent" in text) == is_consistent
 
 

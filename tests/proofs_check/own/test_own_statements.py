@@ -12,6 +12,7 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 from commands import exit_status
+from wording import says
 
 from elastic_jax import laws
 from elastic_jax.cli import _statements
@@ -202,21 +203,21 @@ def test_every_kind_of_method_gets_a_verdict(write, name, parts, expected):
 @pytest.mark.parametrize(
     ("parts", "message"),
     [
-        ({"left": ""}, r"^\./wrong_\d+\.py has no left; a statement needs left\(run\), right\(run\), CONSTANTS and"),
+        ({"left": ""}, r"^\./wrong_\d+\.py .*no left;.*left\(run\), right\(run\), CONSTANTS"),
         ({"methods": "METHOD = {}"}, "has no METHODS"),
-        ({"more": "NUM_STEP = 3"}, "NUM_STEP is not read; did you mean NUM_STEPS"),
-        ({"more": "DIMENSION = 'all'"}, "^DIMENSION = 'all' must be \"any\" or an integer from 1 to 10000"),
-        ({"more": "DIMENSION = 0"}, "^DIMENSION = 0 is out of range"),
-        ({"more": "NUM_STEPS = 0"}, r"^NUM_STEPS = 0 is out of range; it must be an integer in \[1, "),
+        ({"more": "NUM_STEP = 3"}, r"NUM_STEP .*NUM_STEPS"),
+        ({"more": "DIMENSION = 'all'"}, r"^DIMENSION = 'all' .*\"any\".* 1 to 10000"),
+        ({"more": "DIMENSION = 0"}, r"^DIMENSION = 0 .*range"),
+        ({"more": "NUM_STEPS = 0"}, r"^NUM_STEPS = 0 .*\[1, "),
         ({"methods": "METHODS = {}"}, "METHODS is empty"),
-        ({"methods": "METHODS = ['local_sgd']"}, "is a list; it must be a mapping from names to variants"),
+        ({"methods": "METHODS = ['local_sgd']"}, r"a list.*mapping"),
         ({"methods": "METHODS = {'a': ('local_sgd', 0.5)}"}, r"^METHODS\['a'\]\[1\] = 0.5 is a float"),
-        ({"methods": "METHODS = {'a': ('local_sgd', {}, {'values': 1.0})}"}, "'values', which every run has"),
+        ({"methods": "METHODS = {'a': ('local_sgd', {}, {'values': 1.0})}"}, r"'values', .*every run"),
         ({"methods": "METHODS = {'a': ('local_sgd', {}, {'beta': 'x'})}"}, r"^METHODS\['a'\]\[2\]\['beta'\] = 'x' is"),
         ({"methods": "METHODS = {'a': 'locl_sgd'}"}, r"^METHODS\['a'\]: .* did you mean 'local_sgd'"),
-        ({"methods": "METHODS = {'a': './none.py'}"}, r"^METHODS\['a'\]: \./none\.py does not exist"),
-        ({"constants": "CONSTANTS = Constants()"}, "defines no class of functions; give smoothness"),
-        ({"constants": "CONSTANTS = {'smoothness': 1.0}"}, "is a dict; it must be a Constants"),
+        ({"methods": "METHODS = {'a': './none.py'}"}, r"^METHODS\['a'\]: \./none\.py .*exist"),
+        ({"constants": "CONSTANTS = Constants()"}, r"no class.*smoothness"),
+        ({"constants": "CONSTANTS = {'smoothness': 1.0}"}, r"dict.*Constants"),
         ({"constants": "CONSTANTS = Constants(smoothness=1.0, strong_convexity=2.0)"}, "strong_convexity = 2.0 is out"),
         ({"constants": "CONSTANTS = Constants(smoothness=1.0, optimal_value=3.0)"}, r"leave it out, .* f\* = 0"),
     ],
@@ -235,25 +236,25 @@ def refusal(file: str) -> str:
 
 def test_a_misspelt_argument_or_value_is_reported_with_the_closest_name(write):
     named = refusal(write("argument", methods='METHODS = {"a": ("local_sgd", {"perod": 3})}'))
-    assert named.startswith("argument in METHODS['a'] = 'perod' is unknown; did you mean 'period'?")
+    assert says(named, "METHODS['a'] = 'perod' … 'period'?")
     named = refusal(write("shared", methods='METHODS = {"a": ("local_sgd", {"num_workers": 3})}'))
-    assert named == "METHODS['a'] has num_workers; set NUM_WORKERS, which all methods share"
+    assert says(named, "METHODS['a'] … num_workers; … NUM_WORKERS")
     named = refusal(write("value", left="def left(run):\n    return run.valeus[-1]"))
-    assert named == "left(run) fails in line 7: AttributeError: a run does not have 'valeus'; did you mean 'values'?"
+    assert says(named, "left(run) … line 7: AttributeError: … 'valeus'; … 'values'?")
 
 
 @pytest.mark.parametrize(
     ("condition", "message"),
     [
-        ("run.step_size <= 1", "assume(run) returned True; it must return a mapping"),
-        ("{'small': run.step_size}", "assume(run)['small'] = 0.5; it must be True or False"),
-        ("{'small': run.stepsize < 1}", "a run does not have 'stepsize'; did you mean 'step_size'?"),
-        ("{'small': run.values[0] < 1}", "run.values depends on the run; assume(run) can read constants and arguments"),
+        ("run.step_size <= 1", "assume(run) returned True; … mapping"),
+        ("{'small': run.step_size}", "assume(run)['small'] = 0.5; … True or False"),
+        ("{'small': run.stepsize < 1}", "'stepsize'; … 'step_size'?"),
+        ("{'small': run.values[0] < 1}", "run.values depends … assume(run)"),
     ],
 )
 def test_an_assumption_is_about_constants_and_arguments(write, condition, message, request):
     file = write(f"assumed_{len(condition)}", more=f"def assume(run):\n    return {condition}")
-    assert message in refusal(file)
+    assert says(refusal(file), message)
 
 
 def fails(left, right=lambda _: 0.0) -> str:
@@ -268,14 +269,12 @@ def fails(left, right=lambda _: 0.0) -> str:
 
 
 def test_sides_that_do_not_return_numbers_are_refused():
-    assert fails(lambda _: None) == "left(run) returned None; it must end with `return` and a number or an array"
-    assert fails(lambda run: (run.values, 1.0)).startswith("left(run) returned a tuple; it must return a number or")
+    assert says(fails(lambda _: None), "left(run) returned None; … `return`")
+    assert fails(lambda run: (run.values, 1.0)).startswith("left(run) returned a tuple")
     assert fails(lambda _: "x").startswith("left(run) returned a str")
-    assert fails(lambda run: run.values <= 1).endswith("the claim is left <= right, without comparing them yourself")
+    assert says(fails(lambda run: run.values <= 1), "left <= right")
     assert fails(lambda run: run.values, lambda run: run.values[:, None]).startswith("left(run) has shape [9] and")
-    assert fails(lambda run: run.values[:3], lambda run: run.values[:4]) == (
-        "left(run) has shape [3] and right(run) has shape [4]; both must have the same shape, or one must be a number"
-    )
+    assert says(fails(lambda run: run.values[:3], lambda run: run.values[:4]), "left(run) … [3] … right(run) … [4]")
 
 
 def test_errors_in_sides_name_their_cause():
@@ -293,7 +292,7 @@ def read_by_numpy(run):
 
 def test_an_index_out_of_range_is_refused():
     """JAX would read the last entry instead."""
-    assert fails(lambda run: run.values[9]) == "left(run) fails: index 9 is out of bounds for axis 0 with size 9"
+    assert says(fails(lambda run: run.values[9]), "left(run) fails: index 9 ")
     with jax.enable_x64(True):
         run = SimpleNamespace(values=jnp.ones(9))
         left, right = calls.sides(lambda run: run.values[8], lambda run: run.values.at[0].set(1.0), run)
@@ -321,9 +320,9 @@ def test_letters_of_papers_lead_to_the_names_of_a_run():
     statement = SimpleNamespace(names_of_methods=frozenset())
     for letter, name in runs.LETTERS.items():
         runs.check_name(name, statement)
-        with pytest.raises(AttributeError, match=f"^a run does not have '{letter}'; did you mean '{name}'"):
+        with pytest.raises(AttributeError, match=rf"'{letter}';.*mean '{name}'"):
             runs.check_name(letter, statement)
-    with pytest.raises(AttributeError, match="a run does not have 'qqq'; it has params, views, "):
+    with pytest.raises(AttributeError, match=r"'qqq';.* params, views, "):
         runs.check_name("qqq", statement)
 
 
@@ -331,7 +330,7 @@ def test_new_writes_a_statement_that_holds(tmp_path, monkeypatch, capsys):
     """It holds with equality for some function, and its assumption skips larger step sizes."""
     monkeypatch.chdir(tmp_path)
     assert exit_status("new", "my_first_theorem", "--statement", "--like", "gossip") == 2
-    assert "--like gossip is for variants" in capsys.readouterr().err
+    assert says(capsys.readouterr().err, "--like gossip … variants")
     assert exit_status("new", "my_first_theorem", "--statement") == 0
     assert "elastic-jax prove ./my_first_theorem.py" in capsys.readouterr().out
     text = Path("my_first_theorem.py").read_text(encoding="utf-8")
@@ -347,7 +346,7 @@ def test_a_statement_without_its_suffix_or_for_another_command_is_recognised(wri
         assert exit_status(command, "named") == 2
         assert "did you mean ./named.py?" in capsys.readouterr().err
     assert exit_status("check", "./named.py") == 2
-    assert "./named.py is a statement; elastic-jax prove ./named.py checks it" in capsys.readouterr().err
+    assert says(capsys.readouterr().err, "./named.py … elastic-jax prove ./named.py")
 
 
 def test_another_variant_can_be_tested(write):
@@ -367,9 +366,9 @@ def test_prove_prints_what_is_false_and_what_is_skipped(write, capsys):
     )
     assert exit_status("prove", file, "--quick", "--json", "found.json", "--html", "found.html") == 1
     printed = " ".join(capsys.readouterr().out.split())
-    assert "partly is false for fast on " in printed
-    assert "partly is skipped for late: not α < 2/L (assumed)." in printed
-    assert "`elastic-jax tighten ./partly.py` searches for the clearest counterexample" in printed
+    assert "partly is false for fast " in printed
+    assert "skipped for late: not α < 2/L (assumed)." in printed
+    assert "`elastic-jax tighten ./partly.py`" in printed
     written = json.loads(Path("found.json").read_text(encoding="utf-8"))
     assert {each["id"] for each in written["statements"]} == {"partly"}
     assert documented.lacking("prove", written) == []

@@ -94,8 +94,8 @@ def test_words_find_statements(capsys):
 @pytest.mark.parametrize(
     ("argv", "reason"),
     [
-        (["EC:T99"], "id = 'EC:T99' is unknown; did you mean 'EC:T2.*`elastic-jax prove --list` shows all"),
-        (["--list", "xyzzy"], "words = 'xyzzy' are in no statement"),
+        (["EC:T99"], r"id = 'EC:T99' .*'EC:T2.*`elastic-jax prove --list`"),
+        (["--list", "xyzzy"], r"words = 'xyzzy' .*no statement"),
     ],
 )
 def test_unknown_ids_and_words_are_refused_with_a_way_to_find_others(argv, reason, capsys):

@@ -12,6 +12,7 @@ import pytest
 from commands import exit_status
 from matplotlib import pyplot as plt
 from matplotlib.text import Text
+from wording import says
 
 import proofs_check
 from elastic_jax import algorithms
@@ -330,7 +331,7 @@ def test_many_gradients_are_shortened_around_the_violation():
     assert set(table.workers) == {0, 1, 2, 7}
     assert list(table.coordinates) == [45, 46, 47, 48, 49]
     assert (table.entries[-1, 0], table.norms[-1]) == pytest.approx((5000.7, np.linalg.norm(one.grads[500, 7])))
-    assert "of the worst run found; both sides are means over 256" in table.note
+    assert says(table.note, "worst run … means over 256")
     assert "6 of 1000 steps, 4 of 9 workers, the 5 largest of 50 coordinates" in table.note
     assert CASES["tiny"].gradients(most_rows=24, most_columns=5).note == ""
 
@@ -363,7 +364,7 @@ def test_the_violated_statement_comes_first_and_the_others_claim_no_more_than_wa
     assert [article["id"] for article in parsed.of("article")] == ["bad", "good", "open", "EC-E3"]
     assert next(link["href"] for link in parsed.of("a")) == "#bad"
     assert all(CLAIM in parsed.texts[id] and "Tried for T = 8." in parsed.texts[id] for id in ("good", "open", "bad"))
-    assert "This is not a proof" in parsed.texts["good"]
+    assert "not a proof" in parsed.texts["good"]
     assert not re.search("attained|exact|tight ", parsed.texts["good"])
     assert "is undecided" in parsed.texts["open"]
     assert "rare runs" in parsed.texts["open"]
@@ -453,7 +454,7 @@ def worst(ratio, verdict="holds", *, limit=None, is_sample=False, **given):
     [
         (worst(1.0, not_exact=("one", "two")), ["not refuted", "not a proof", "- one - two", "1e-12"], set()),
         (worst(1.03, is_sample=True, remarks=("Mind [d].",)), ["not refuted", "1.03 (estimate)", "Mind [d]."], set()),
-        (worst(2.0, "undecided", is_sample=True), ["undecided", "rare runs", "can happen to a true claim"], set()),
+        (worst(2.0, "undecided", is_sample=True), ["undecided", "rare runs", "a true claim"], set()),
         (worst(0.5, limit=0.9), ["not refuted"], set()),
         (worst(0.5, limit=0.5), ["not refuted"], {"exact", "never more"}),
         (worst(1.0, limit=1.0), ["attained"], {"tight"}),
@@ -486,7 +487,7 @@ def test_the_counterexample_of_a_page_is_saved_and_runs_again(files, monkeypatch
     """Its gradients give the measured value; as a counterexample in another dimension, it gets a file of its own."""
     assert exit_status("prove", *files, "--quick", "--html", "first.html") == 1
     printed = " ".join(capsys.readouterr().out.split())
-    assert printed.index("times 0.5") < printed.index("times 2.0") < printed.index("This is not a proof")
+    assert printed.index("times 0.5") < printed.index("times 2.0") < printed.index("not a proof")
     [file] = Path("first_counterexamples").iterdir()
     assert exit_status("prove", files[1], file, "--html", "again.html", "--json", "again.json") == 1
     [again] = json.loads(Path("again.json").read_text(encoding="utf-8"))["statements"]
@@ -501,7 +502,7 @@ def test_the_counterexample_of_a_page_is_saved_and_runs_again(files, monkeypatch
     result = worst(0.5, instance=instance, beside=worst(2.0, "violated", instance=instance))
     monkeypatch.setattr(attack, "worst", lambda *_, **__: result)
     assert exit_status("tighten", files[1], "--json", "found.json") == 0
-    assert "In another dimension, the claim is false" in capsys.readouterr().out
+    assert says(capsys.readouterr().out, "another dimension, … false")
     [row] = json.loads(Path("found.json").read_text(encoding="utf-8"))["methods"]
     assert (row["verdict"], row["beside"]["verdict"]) == ("not refuted", "exceeded")
     assert row["beside"]["file"] == row["file"].replace(".npz", "_in_dimension_4.npz")

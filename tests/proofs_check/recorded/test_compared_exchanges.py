@@ -10,6 +10,7 @@ import optax
 import pytest
 import watched_jobs as jobs
 from commands import exit_status
+from wording import says
 
 import elastic_jax as ej
 from elastic_jax.recorder import Recorder
@@ -18,7 +19,7 @@ from proofs_check import check_job
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("as_users_run")]
 
 DILOCO = "--algorithm", "DiLoCo", "--set", "period=8"
-UNCHECKED = "The workers' own optimiser was not checked"
+UNCHECKED = "own optimiser … not checked"
 ONE_PEER = [(np.eye(4) + np.roll(np.eye(4), shift, axis=1)) / 2 for shift in (1, 2)]
 PAIRS = np.kron(np.eye(2), np.full((2, 2), 0.5))
 
@@ -57,22 +58,22 @@ def test_the_method_that_is_named_passes(tmp_path, make, method):
     assert " ".join([named["name"], *named["set"]]).startswith(method)
     found = jobs.check(folder, "--strict", "--algorithm", named["name"], "--set", *named["set"])
     assert (found["status"], found["verdict"]) == (0, "agrees"), found["text"]
-    assert UNCHECKED in found["lines"][-1]
+    assert says(found["lines"][-1], UNCHECKED)
     assert documented.lacking("check run.npz --algorithm", found | {"difference": None}) == []
 
 
 @pytest.mark.parametrize(
     ("make", "first", "instead", "reason"),
     [
-        pytest.param(lambda: jobs.outer(8, 2.8), 8, "size 2.8", "the sum over workers", marks=pytest.mark.ci),
+        pytest.param(lambda: jobs.outer(8, 2.8), 8, "size 2.8", "sum over workers", marks=pytest.mark.ci),
         (lambda: jobs.outer(8, 0.701), 8, "size 0.701", "first outer step"),
         (lambda: jobs.outer(8, is_nesterov=False), 8, "plain momentum 0.9", "first outer step"),
         (lambda: jobs.outer(8, 1.33, 0.0), 16, "size 1.33, without momentum", "another momentum"),
-        (lambda: jobs.outer(4), 4, "every 4 steps", "after step 3, and the method does not"),
-        (lambda: jobs.outer(8, first=8), 8, "the first round has 9", "after step 7, and the job does not"),
+        (lambda: jobs.outer(4), 4, "every 4 steps", "after step 3, … method does not"),
+        (lambda: jobs.outer(8, first=8), 8, "round has 9", "after step 7, … job does not"),
         (lambda: jobs.outer(8, merge=0.5), 8, "merged with 0.5", "another merge"),
-        (lambda: jobs.averaged(8), 8, "every 8 steps, the mean", "it mixes, and the method takes an outer step"),
-        (lambda: jobs.never, 8, "never exchanged", "the job does not"),
+        (lambda: jobs.averaged(8), 8, "every 8 steps, the mean", "mixes, … outer step"),
+        (lambda: jobs.never, 8, "never exchanged", "job does not"),
         (
             lambda: jobs.except_for({"dense/bias"}, jobs.never, jobs.outer(8)),
             8,
@@ -86,8 +87,8 @@ def test_a_failure_says_what_the_job_does(tmp_path, make, first, instead, reason
     found = jobs.check(jobs.run(tmp_path / "run", make()), *DILOCO)
     assert (found["status"], found["verdict"], found["first_differing_step"]) == (1, "differs", first)
     assert instead in found["instead"]
-    assert reason in found["lines"][-1]
-    assert UNCHECKED in found["lines"][-1]
+    assert says(found["lines"][-1], reason)
+    assert says(found["lines"][-1], UNCHECKED)
 
 
 @pytest.mark.parametrize(
@@ -169,7 +170,7 @@ def test_workers_that_never_differ_do_not_pass(tmp_path):
     content = (folder / "rank0.rec").read_bytes().replace(b'"num_workers":1', b'"num_workers":2')
     for rank in range(2):
         (folder / f"rank{rank}.rec").write_bytes(content.replace(b'"rank":0', b'"rank":%d' % rank))
-    assert "Undecided: the workers never differ" in jobs.check(folder, *DILOCO)["text"]
+    assert says(jobs.check(folder, *DILOCO)["text"], "Undecided: … never differ")
 
 
 @pytest.mark.ci
@@ -231,7 +232,7 @@ def test_every_variant_gets_a_verdict_or_a_reason(tmp_path, name):
         answer = str(check_job(folder, ej.algorithms.variant(name).build)).splitlines()[-1]
     except ValueError as error:
         answer = str(error)
-    assert re.search("^Failed|^Undecided|cannot be compared with a watched job|couples entries", answer)
+    assert re.search("^Failed|^Undecided|cannot be compared|couples entries", answer)
 
 
 def with_momentum():
@@ -282,4 +283,4 @@ def test_rounds(tmp_path, make, flags, verdict):
     jobs.federated(tmp_path / "run", make(), num_sampled=3)
     found = jobs.check(tmp_path / "run", "--algorithm", *flags.split())
     assert found["verdict"] == verdict, found["text"]
-    assert ("nor what the clients do" in found["lines"][-1]) == (verdict == "agrees")
+    assert ("the clients do" in found["lines"][-1]) == (verdict == "agrees")

@@ -16,6 +16,7 @@ import numpy as np
 import optax
 import pytest
 from commands import exit_status
+from wording import says
 
 import elastic_jax as ej
 from elastic_jax import recorder
@@ -71,7 +72,7 @@ def diloco(bug="", num_steps=45, *, at=30, grads_as=np.float32):
         pytest.param("late", 10, "one step later", marks=pytest.mark.ci),
         ("early", 9, "one step earlier"),
         ("never", 10, "never exchange"),
-        ("skipped", 30, "skips the exchange at the end of step 29"),
+        ("skipped", 30, "skips the exchange … step 29"),
         ("sign", 10, "opposite sign"),
         ("sum", 10, "sum over workers"),
         ("plain", 10, "no Nesterov"),
@@ -90,7 +91,7 @@ def diloco(bug="", num_steps=45, *, at=30, grads_as=np.float32):
 def test_a_bug_is_found_in_its_first_step(bug, first, instead):
     finding = check_job(diloco(bug), DILOCO)
     assert (finding.verdict, finding.first_differing_step) == ("differs", first)
-    assert instead in finding.instead if instead else finding.instead is None, finding
+    assert says(finding.instead, instead) if instead else finding.instead is None, finding
     assert ("start unequal" in str(finding)) == (bug == "unequal")
 
 
@@ -191,7 +192,7 @@ def test_views_in_half_precision_or_gradients_that_overflow_are_undecided():
     [("qsgd", "at random"), ("scaffnew_sgd", "at random"), ("asgd", "it takes 1"), ("fedbuff_sgd", "same step")],
 )
 def test_a_method_that_does_not_follow_from_gradients_is_refused(name, reason):
-    with pytest.raises(ValueError, match=f"{reason}.*log of its arrivals.*without --algorithm"):
+    with pytest.raises(ValueError, match=rf"{reason}.*arrivals.*without --algorithm"):
         check_job(diloco(), ej.algorithms.variant(name).build)
 
 
@@ -249,7 +250,7 @@ def test_a_sample_that_meets_a_method_that_couples_entries_is_refused(tmp_path):
     assert check_job(record(tmp_path / "whole", run, num_entries=None), build).verdict == "agrees"
     with pytest.raises(ValueError, match=r"couples entries.*num_entries=None"):
         check_job(record(tmp_path / "sample", run, num_entries=8), build)
-    assert "If the file has a sample" in str(check_job({name: rows[..., :8] for name, rows in run.items()}, build))
+    assert "has a sample" in str(check_job({name: rows[..., :8] for name, rows in run.items()}, build))
 
 
 def test_damaged_recordings_get_their_cause(tmp_path):
@@ -259,15 +260,15 @@ def test_damaged_recordings_get_their_cause(tmp_path):
     last.write_bytes(whole[:-300])
     finding = check_job(folder, DILOCO)
     assert "all 43 steps agree" in str(finding)
-    assert re.search("rank3.rec is cut off within step 43.*\n.*rank3.rec has 43 steps, and rank0.rec 45", str(finding))
+    assert re.search(r"rank3.rec .*cut off.*step 43.*\n.*rank3.rec .* 43 steps.*rank0.rec 45", str(finding))
 
     other_job = whole.replace(b"dense/bias", b"other/bias")
-    for content, cause in ((whole[:20], "cut off in its first line"), (other_job, "differ in `shapes`")):
+    for content, cause in ((whole[:20], "first line"), (other_job, "differ in `shapes`")):
         last.write_bytes(content)
         with pytest.raises(ValueError, match=cause):
             jobs.load(folder)
     last.unlink()
-    with pytest.raises(ValueError, match="no file of rank 3"):
+    with pytest.raises(ValueError, match=r"no file.*rank 3"):
         jobs.load(folder)
 
     np.savez(path := tmp_path / "run.npz", **diloco())

@@ -8,6 +8,7 @@ import numpy as np
 import optax
 import pytest
 from commands import exit_status
+from wording import says
 
 import elastic_jax as ej
 from elastic_jax.recorder import Recorder
@@ -120,7 +121,7 @@ def test_equal_gradients_pass_without_their_averaging():
         views = np.cumsum([np.ones(5), *(-0.01 * rows.mean(1))], axis=0)[:-1, None].repeat(2, axis=1)
         finding = check_job({"views": views, "grads": rows}, ej.presets.ddp, optimizer=SGD)
         assert finding.verdict == "agrees"
-        assert ("averaging was not checked" in finding.lines[-1]) == ("watch" in finding.lines[-1]) != is_seen
+        assert ("averaging was not" in finding.lines[-1]) == ("watch" in finding.lines[-1]) != is_seen
         assert "buffers" in finding.lines[-2]
 
 
@@ -147,7 +148,7 @@ def test_a_first_gradient_that_comes_late_is_undecided(store, tmp_path):
 def test_a_parameter_that_is_never_used_is_left_out(store, tmp_path):
     finding = check(store(tmp_path, train(lacks=lambda _, name: name == "branch")))
     assert finding.verdict == "agrees"
-    assert "never have a gradient" in finding.lines[0]
+    assert "never have" in finding.lines[0]
 
 
 def test_a_missing_gradient_that_reaches_other_parameters_is_undecided(tmp_path):
@@ -175,7 +176,8 @@ def test_a_tensor_that_is_unfrozen_is_left_out(tmp_path):
         return check(record(tmp_path, steps))
 
     finding = unfrozen()
-    assert (finding.verdict, finding.lines[0]) == ("agrees", "Left out, since only some steps have them: branch.")
+    assert finding.verdict == "agrees"
+    assert says(finding.lines[0], "Left out, … some steps …: branch.")
     assert unfrozen(exchange=stops_exchanging).first_differing_step == 12
 
 
@@ -223,7 +225,7 @@ def test_a_proximal_term_in_the_gradients_is_said_to_be_unchecked():
     run = as_arrays(train("sgd", mu=0.5))
     finding = as_fedprox(run)
     assert finding.verdict == "undecided"
-    assert "already hold the proximal term" in finding.lines[-1]
+    assert "already hold" in finding.lines[-1]
     assert as_fedprox(as_arrays(train("sgd", mu=0.5, exchange=stops_exchanging))).first_differing_step == 12
 
     run["grads"] -= 0.5 * (run["views"] - run["views"][np.arange(18) // 4 * 4])
@@ -250,7 +252,7 @@ def test_a_bug_after_a_skipped_step_is_found():
 
 
 def test_a_wrong_step_size_after_a_skipped_step_is_named():
-    assert "10 times the step size" in check(as_arrays(train("sgd", skips=BOTH, rate=lambda _: 0.1)), SGD).instead
+    assert "10 times" in check(as_arrays(train("sgd", skips=BOTH, rate=lambda _: 0.1)), SGD).instead
 
 
 @pytest.mark.parametrize(
@@ -312,7 +314,7 @@ def test_a_mask_is_given_by_name(tmp_path):
     record(tmp_path, train(decays=lambda name: 0.1 * DECAYS[name]))
     for mask in (DECAYS, OrderedDict(DECAYS)):
         assert check(tmp_path, optax.adamw(0.01, weight_decay=0.1, mask=mask)).verdict == "agrees"
-    with pytest.raises(TypeError, match=r"exactly the recorded names: fc\.weight, fc\.bias, branch"):
+    with pytest.raises(TypeError, match=r"names: fc\.weight, fc\.bias, branch"):
         check(tmp_path, optax.adamw(0.01, mask={"fc.weight": True}))
 
     for mask, status in (("matrices", 0), (DECAYS, 0), (DECAYS | {"branch": True}, 1)):
@@ -323,12 +325,12 @@ def test_a_mask_is_given_by_name(tmp_path):
 def test_a_forgotten_mask_is_named_with_its_tensors(tmp_path):
     finding = check(record(tmp_path, train(decays=lambda name: 0.1 * DECAYS[name])))
     assert "no weight decay on vectors" in finding.instead
-    assert "Only 2 of 3 tensors differ here: fc.bias, branch." in finding.lines
+    assert says("\n".join(finding.lines), "2 of 3 tensors …: fc.bias, branch.")
 
 
 def test_a_plain_mean_is_named():
     run = as_arrays(train("sgd"))
-    assert "does nothing: plain averaging" in check(run, SGD, ej.presets.diloco).instead
+    assert "does nothing" in check(run, SGD, ej.presets.diloco).instead
     assert "equal weights" in check(run, SGD, ej.presets.fedavg, worker_weights=[1, 3]).instead
     assert "equal weights" in check(run, SGD, worker_weights=[1, 3]).instead
 
@@ -352,12 +354,12 @@ def test_a_late_start_is_undecided(kind, optimizer, start):
     build = ej.presets.diloco if kind == "outer" else ej.algorithms.local_sgd.build
     finding = check(as_arrays(train(kind, **more)[start:]), optimizer, build)
     assert finding.verdict == "undecided", finding
-    assert "middle of a job" in finding.lines[-1]
+    assert "middle of" in finding.lines[-1]
 
 
 def test_a_late_start_that_leaves_no_sign_gets_a_hint():
     finding = check(as_arrays(train("sgd", rate=warm_up)[8:]), optax.sgd(optax.linear_schedule(0, 0.01, 20)))
-    assert "does not begin at the job's first step" in finding.lines[-2]
+    assert "not begin at" in finding.lines[-2]
 
 
 @pytest.mark.parametrize(

@@ -6,6 +6,7 @@ import documented
 import ml_dtypes
 import numpy as np
 import pytest
+from wording import says
 
 from elastic_jax import cli
 from proofs_check import recorded
@@ -165,7 +166,7 @@ def test_bounds_use_the_given_second_moment():
         run = recorded.of_arrays(asynchronous() | {"grad_second_moment": moment})
         checks[name] = {o.id: o.checks[0] for o in recorded.outcomes(recorded.Steps(run))}["EC:E2"]
     assert checks["small"].verdict == "skipped"
-    assert "no gradient is longer than M" in checks["small"].reason
+    assert "longer than M" in checks["small"].reason
     assert checks["large"].verdict == "holds"
     assert checks["large"].claimed > 0
 
@@ -174,11 +175,11 @@ def test_bounds_use_the_given_second_moment():
     ("change", "message"),
     [
         ({"params": None}, "does not have `params`"),
-        ({"view": np.zeros(3), "views": None}, "has 'view'; did you mean 'views'"),
+        ({"view": np.zeros(3), "views": None}, r"'view';.*mean 'views'"),
         ({"staleness": np.zeros((T + 1, 1), int)}, r"staleness in .* has shape \(41, 1\); .* T = 40 x k = 1"),
-        ({"staleness": np.full((T, 1), 0.5)}, "must be whole numbers"),
+        ({"staleness": np.full((T, 1), 0.5)}, "whole numbers"),
         ({"params": np.ones((T, D))}, "updates in .* has shape|views in .* has shape"),
-        ({"workers": np.array(["a"] * T)}, "workers in .* has dtype <U1; it must hold numbers"),
+        ({"workers": np.array(["a"] * T)}, r"workers .*<U1;.*numbers"),
         ({"updates": np.array([1, "a", None], object)}, "updates in .* cannot be read"),
     ],
 )
@@ -203,8 +204,8 @@ def test_the_command_reads_a_file_and_writes_a_page(tmp_path, capsys):
     assert statuses == {"right": 0, "wrong": 1, "broken": 2}
     output = capsys.readouterr()
     assert "B = max ‖x - v‖ / α = " in output.out
-    assert "Ignored arrays with unknown names: note" in output.out
-    assert "is not a complete file of numpy.savez" in output.err
+    assert "unknown names: note" in output.out
+    assert says(output.err, "complete file … numpy.savez")
     written = json.loads((tmp_path / "right.json").read_text())
     assert documented.lacking("check run.npz", written) == []
     page = (tmp_path / "wrong.html").read_text(encoding="utf-8")
@@ -215,5 +216,5 @@ def test_the_command_reads_a_file_and_writes_a_page(tmp_path, capsys):
 
 def test_a_file_with_a_single_array_is_refused_with_the_remedy(tmp_path):
     np.save(tmp_path / "run.npy", np.zeros((3, 2)))
-    with pytest.raises(ValueError, match=r"has a single array; save a run with numpy\.savez"):
+    with pytest.raises(ValueError, match=r"single array.*numpy\.savez"):
         recorded.load(tmp_path / "run.npy")

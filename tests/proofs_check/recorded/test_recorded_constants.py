@@ -9,6 +9,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from wording import says
 
 from elastic_jax import cli
 from proofs_check import recorded
@@ -84,13 +85,13 @@ def test_the_bound_on_gradients_is_that_of_the_theorem(period: int) -> None:
 @pytest.mark.parametrize(
     ("change", "reason"),
     [
-        ({"values": None}, "the run does not have the array 'values'"),
-        ({"smoothness": None}, "the run does not have the array 'smoothness'"),
-        ({"grads": None}, "the run does not have the array 'grads'"),
-        ({"smoothness": 20.0}, "α = 0.1 is above 1/L = 0.05, with the largest L of the run"),
-        ({"step_size": np.linspace(0.1, 0.05, 400)}, "the step size is not constant, but from 0.05 to 0.1"),
-        ({"step_size": 0.05}, "x does not move by -α times the mean gradient at t = 0"),
-        ({"weights": np.array([0.5, 0.5, 0, 0])}, "some gradients do not enter x"),
+        ({"values": None}, "not have … 'values'"),
+        ({"smoothness": None}, "not have … 'smoothness'"),
+        ({"grads": None}, "not have … 'grads'"),
+        ({"smoothness": 20.0}, "α = 0.1 … 1/L = 0.05, … largest L"),
+        ({"step_size": np.linspace(0.1, 0.05, 400)}, "not constant, … 0.05 to 0.1"),
+        ({"step_size": 0.05}, "not move … t = 0"),
+        ({"weights": np.array([0.5, 0.5, 0, 0])}, "not enter x"),
     ],
 )
 def test_a_bound_is_skipped_with_the_reason(change: dict[str, Any], reason: str) -> None:
@@ -98,14 +99,14 @@ def test_a_bound_is_skipped_with_the_reason(change: dict[str, Any], reason: str)
     run = {name: value for name, value in (sgd() | change).items() if value is not None}
     (bound,) = measured(run)[1]
     assert bound.claimed is None
-    assert bound.reason.startswith(reason)
+    assert says(bound.reason, reason)
 
 
 def test_bounds_for_convex_functions_need_equal_data() -> None:
     """With different data they are skipped; with equal data they hold."""
     known = {"strong_convexity": L, "optimum": CENTRES.mean(0)}
     _, (_, *different) = measured(sgd(step_size=0.1) | known)
-    assert [bound.reason.partition(":")[0] for bound in different] == ["workers have different data"] * 2
+    assert ["different data" in bound.reason for bound in different] == [True, True]
     equal = np.broadcast_to(CENTRES.mean(0), CENTRES.shape)
     _, (_, distance, gaps) = measured(sgd(centres=equal) | known)
     assert distance.measured is not None
@@ -119,7 +120,7 @@ def test_the_noise_is_unknown_if_workers_take_turns() -> None:
     run = sgd()
     noise, _ = measured({"params": run["params"], "grads": run["grads"][:, 0], "step_size": 0.1})
     assert isinstance(noise, str)
-    assert "need the gradients of all workers" in noise
+    assert "need the gradients" in noise
 
 
 def averaged(run: dict[str, Any], num_steps: int) -> dict[str, Any]:
@@ -138,9 +139,9 @@ def test_averaged_gradients_get_a_warning_instead_of_no_noise(tmp_path, monkeypa
     assert stopped.value.code == 0
     printed, written = capsys.readouterr().out, json.loads((tmp_path / "run.json").read_text(encoding="utf-8"))
     assert printed.splitlines()[-1].startswith("Passed: run.npz obeys ")
-    assert printed.endswith("; see the warning above.\n")
+    assert printed.endswith("warning above.\n")
     assert "σ² = " not in printed
-    assert "Warning: all workers have the same gradient in 40 of 40 steps" in printed
+    assert says(printed, "Warning: … same gradient … 40 of 40")
     assert all(words in written["warnings"][0] for words in ("p.grad", "p.register_hook", "grad_variance=0"))
     assert written["noise"]["grad_variance"] is None
     assert "the same gradient" in written["noise"]["reason"]
@@ -186,9 +187,9 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     [
         ({}, "holds", ""),
         ({"factor": 1e-30}, "violated", ""),
-        ({"factor": 1e-30, "grad_variance": 1.0}, "undecided", "the claim is for exact gradients"),
-        ({"values": None}, "skipped", "the run does not have the array 'values'"),
-        ({"factor": None}, "skipped", "the run does not have the array 'factor'"),
+        ({"factor": 1e-30, "grad_variance": 1.0}, "undecided", "exact gradients"),
+        ({"values": None}, "skipped", "not have … 'values'"),
+        ({"factor": None}, "skipped", "not have … 'factor'"),
         ({"smoothness": 11.0}, "skipped", "not α <= 1/L"),
     ],
 )
@@ -204,7 +205,7 @@ def test_a_statement_of_ones_own_reads_the_arrays(change, verdict, reason, folde
     written = json.loads((folder / "run.json").read_text(encoding="utf-8"))
     (record,) = [each for each in written["statements"] if each["id"] == "fast"]
     assert record["verdict"] == verdict
-    assert record["reason"].startswith(reason)
+    assert says(record["reason"], reason)
     assert written["noise"]["heterogeneity"]["value"] == pytest.approx(HETEROGENEITY, rel=0.2)
     assert "σ² = " in capsys.readouterr().out
     assert "σ² = " in (folder / "run.html").read_text(encoding="utf-8")

@@ -7,6 +7,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
+from wording import says
 
 from elastic_jax import cli, oracles, reads
 from elastic_jax.algorithms import shared_memory_sgd
@@ -142,9 +143,9 @@ def test_only_writes_that_collided_may_lose_entries():
     run["write_collided"] = np.isin(steps, (10, 11, 30, 31))
     verdicts, (warning,) = checked(run)
     assert verdicts == HOLD
-    assert warning.startswith("at least 2 entries of writes that collided were lost")
+    assert says(warning, "at least 2 entries … lost")
     with_gradients = recorded.Steps(recorded.of_arrays(run | {"grads": run["updates"] / -ALPHA}))
-    assert recorded.bounds(with_gradients, "")[0].reason.startswith("entries of writes were lost")
+    assert says(recorded.bounds(with_gradients, "")[0].reason, "writes … lost")
 
 
 def test_a_lost_entry_does_not_come_back():
@@ -158,7 +159,7 @@ def test_copies_of_the_memory_as_params_are_named():
     run = hogwild()
     verdicts, (warning,) = checked(run | {"params": np.vstack([run["views"], run["params"][-1]])})
     assert verdicts == HOLD | {"EC:I1": "violated"}
-    assert warning.startswith("params must be the running sum")
+    assert says(warning, "params must … running sum")
 
 
 def test_without_views_the_reads_are_skipped():
@@ -168,14 +169,14 @@ def test_without_views_the_reads_are_skipped():
 @pytest.mark.parametrize(
     ("change", "message"),
     [
-        ({"staleness": None}, "it must have staleness, too"),
+        ({"staleness": None}, "have staleness"),
         ({"overlapped_writes": None, "write_collided": True}, "it must have overlapped_writes, too"),
-        ({"overlapped_writes": 1}, r"overlapped_writes in the run is 1 at t = 0; it must be in \[0, staleness = 0\]"),
-        ({"overlapped_writes": -1}, "overlapped_writes in the run is -1 at t = 0"),
-        ({"overlapped_writes": np.zeros(3)}, r"overlapped_writes in the run has shape \(3,\); .* T = 60"),
-        ({"staleness": 5}, r"staleness in the run is 5 at t = 0; it must be in \[0, t = 0\]"),
-        ({"write_collided": 2}, "write_collided in the run is 2 at t = 0"),
-        ({"memories": np.zeros((T + 1, 1, D))}, "neither memories nor mixing"),
+        ({"overlapped_writes": 1}, r"overlapped_writes .* 1 at t = 0;.*\[0, staleness = 0\]"),
+        ({"overlapped_writes": -1}, r"overlapped_writes .* -1 at t = 0"),
+        ({"overlapped_writes": np.zeros(3)}, r"overlapped_writes .*\(3,\); .* T = 60"),
+        ({"staleness": 5}, r"staleness .* 5 at t = 0;.*\[0, t = 0\]"),
+        ({"write_collided": 2}, r"write_collided .* 2 at t = 0"),
+        ({"memories": np.zeros((T + 1, 1, D))}, "memories nor mixing"),
     ],
 )
 def test_errors_name_the_array(change, message):

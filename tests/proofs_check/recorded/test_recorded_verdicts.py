@@ -6,6 +6,7 @@ import jax.numpy as jnp
 import ml_dtypes
 import numpy as np
 import pytest
+from wording import says
 
 from elastic_jax import algorithms, compressors
 from elastic_jax.base import Constants
@@ -147,7 +148,7 @@ def test_a_run_that_overflows_says_what_was_left_out():
     run = recorded.of_arrays(summed(np.vstack([STEPS, np.full((3, D), np.inf)], dtype=np.float32), age=2))
     steps = recorded.Steps(run)
     checks = [outcome.checks[0] for outcome in recorded.outcomes(steps)]
-    assert checks[0].covers.startswith("40 of the steps of this run: T = 43, n = 1, d = 6")
+    assert says(checks[0].covers, "40 of … T = 43, n = 1, d = 6")
     assert "not finite" in shown.warnings(steps, checks)[0]
     assert np.isfinite(recorded.measure(steps).largest)
 

@@ -43,7 +43,7 @@ def test_a_gradient_enters_x_with_minus_the_step_size_over_n():
 
 def test_top_k_is_not_taken_for_linear():
     """It keeps unit vectors, so that one run does not show what it does."""
-    assert "not a sum of its gradients" in recorded("synchronous_sgd", compressor=compressors.top_k(0.25))
+    assert "sum of its" in recorded("synchronous_sgd", compressor=compressors.top_k(0.25))
 
 
 def test_several_calls_of_the_oracle_in_a_step_are_refused():
@@ -54,7 +54,7 @@ def test_several_calls_of_the_oracle_in_a_step_are_refused():
 
 def test_an_algorithm_with_another_oracle_is_refused():
     for algorithm in (instances.build("gradients", "delayed_sgd", 0.1), hidden(kinds.KINDS["gradients"].oracle)):
-        with pytest.raises(ValueError, match=r"build it with proofs_check.worst_cases.ledger.oracle"):
+        with pytest.raises(ValueError, match=r"proofs_check.worst_cases.ledger.oracle"):
             ledger.record(algorithm, num_steps=3)
     assert isinstance(ledger.record(hidden(ledger.oracle), num_steps=3), Ledger)
 

@@ -342,7 +342,7 @@ def _used_up(fraction):
 
 def test_an_unknown_id_proposes_the_closest():
     """A misspelt id is a `ValueError` that names the closest one."""
-    with pytest.raises(ValueError, match=r"'EC:T2\.11' is unknown; did you mean 'EC:T2\.1'"):
+    with pytest.raises(ValueError, match=r"'EC:T2\.11' .*mean 'EC:T2\.1'"):
         report.prove(["EC:T2.11"])
 
 

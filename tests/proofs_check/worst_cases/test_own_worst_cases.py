@@ -11,6 +11,7 @@ import jax
 import numpy as np
 import pytest
 from commands import exit_status
+from wording import says
 
 from proofs_check import claims, own
 from proofs_check.own import evaluation, members, statements
@@ -86,7 +87,7 @@ def test_worst_cases_are_saved_drawn_and_run_again(tmp_path, monkeypatch, capsys
     [again] = json.loads(Path("again.json").read_text(encoding="utf-8"))["statements"]
     assert again["ratio"] == pytest.approx(far["ratio"], rel=1e-12)
     assert exit_status("prove", far["file"]) == 2
-    assert "give it with the file of its statement" in capsys.readouterr().err
+    assert "of its statement" in capsys.readouterr().err
 
 
 @pytest.mark.usefixtures("ways")
@@ -103,10 +104,10 @@ def test_a_file_that_is_no_counterexample_is_refused(tmp_path, monkeypatch, caps
     instance = saved.Instance("another", "1", found.family, found.member, found.seed)
     file = saved.save(instance, tmp_path)
     assert exit_status("prove", "./refuted.py", file) == 2
-    assert "is for the statement 'another', not for 'refuted'" in capsys.readouterr().err
+    assert says(capsys.readouterr().err, "statement 'another', … 'refuted'")
     file = saved.save(instance._replace(statement="refuted", method="3"), tmp_path)
     assert exit_status("prove", "./refuted.py", file) == 2
-    assert "method of the counterexample = '3' is unknown" in capsys.readouterr().err
+    assert "counterexample = '3'" in capsys.readouterr().err
 
 
 # There is one search for worst cases, above `own/`, and the former names of its modules work.

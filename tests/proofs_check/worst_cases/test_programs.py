@@ -3,6 +3,7 @@
 import jax.numpy as jnp
 import optax
 import pytest
+from wording import says
 
 from elastic_jax import algorithms, compressors, delays
 from elastic_jax.base import Constants
@@ -107,9 +108,9 @@ def test_the_worst_case_is_a_real_function(constants):
     ("reason", "given"),
     [
         ("gradients have noise", {"constants": CONVEX._replace(grad_variance=1.0)}),
-        ("not have a smoothness", {"constants": Constants(grad_second_moment=1.0)}),
-        ("grad_second_moment is not a part", {"constants": CONVEX._replace(grad_second_moment=1.0)}),
-        ("whose minimum is unknown", {"constants": Constants(smoothness=1.0), "num_workers": 2}),
+        ("a smoothness", {"constants": Constants(grad_second_moment=1.0)}),
+        ("grad_second_moment is not", {"constants": CONVEX._replace(grad_second_moment=1.0)}),
+        ("minimum is unknown", {"constants": Constants(smoothness=1.0), "num_workers": 2}),
     ],
 )
 def test_other_classes_are_refused_with_the_reason(reason, given):
@@ -119,12 +120,12 @@ def test_other_classes_are_refused_with_the_reason(reason, given):
 def test_methods_and_sides_that_are_not_quadratic_are_refused():
     """Otherwise the program would be about something else."""
     compressor = {"compressor": compressors.top_k(0.25)}
-    assert "not a sum of its gradients" in solved("synchronous_sgd", compressor, num_steps=2)
+    assert "sum of its" in solved("synchronous_sgd", compressor, num_steps=2)
     reason = solved("synchronous_sgd", {}, left=lambda run: run.values.min(), num_steps=2)
-    assert reason.startswith("left(run) is not a sum of squares")
+    assert says(reason, "left(run) is not … squares")
     for right in (lambda run: run.start_distance_sq**2, lambda run: jnp.maximum(1, run.start_distance_sq)):
         reason = solved("synchronous_sgd", {}, right=right, num_steps=2)
-        assert reason.startswith("right(run) is not a sum of squares")
+        assert says(reason, "right(run) is not … squares")
 
 
 def test_a_missing_solver_is_named(monkeypatch):

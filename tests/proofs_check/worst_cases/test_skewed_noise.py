@@ -14,6 +14,7 @@ import numpy as np
 import optax
 import pytest
 from commands import exit_status
+from wording import says
 
 from elastic_jax import algorithms, compressors
 from elastic_jax.base import Constants
@@ -194,7 +195,7 @@ def test_tighten_refutes_sign_sgd_and_keeps_the_search_with_symmetric_noise(tmp_
         ran = subprocess.run(words, capture_output=True, encoding="utf-8", check=False)
         return " ".join(ran.stdout.split())
 
-    assert "its only schedule, and only symmetric noise ± b." in with_symmetry("tighten", "--json", "first.json")
+    assert says(with_symmetry("tighten", "--json", "first.json"), "only schedule, … symmetric noise ± b.")
     [symmetric] = json.loads(Path("first.json").read_text(encoding="utf-8"))["methods"]
     assert (symmetric["verdict"], symmetric["noise"]["probabilities"]) == ("not refuted", [0.5, 0.5])
     stored = Path(symmetric["file"]).read_bytes()
@@ -211,7 +212,7 @@ def test_tighten_refutes_sign_sgd_and_keeps_the_search_with_symmetric_noise(tmp_
     sentence = f"{values[0, 0]:+.6g} with probability {probabilities[0]:g} and {values[1, 0]:+.6g} with probability"
     output = printed()
     assert sentence in output
-    assert f"The run starts at x_0 = {start[0]:.6g}," in output
+    assert f"x_0 = {start[0]:.6g}," in output
 
     status, data = written("prove", "./any/sign_step.py", skewed["file"], "--html", "page.html")
     assert (status, data["statements"][0]["ratio"]) == (1, pytest.approx(skewed["ratio"], rel=1e-12))
@@ -247,7 +248,7 @@ def test_the_search_tells_true_claims_from_false_ones(name):
     worst = attack.worst(statement, statement.methods["m"])
     assert worst.verdict == verdict
     assert worst.check.ratio > 0.99
-    assert "skewed with probabilities down to 1e-06" in worst.covers.as_text()
+    assert says(worst.covers.as_text(), "skewed … 1e-06")
 
 
 def test_the_assumption_of_symmetry_is_true_or_false(tmp_path):

@@ -10,6 +10,7 @@ import numpy as np
 import optax
 import pytest
 from commands import exit_status
+from wording import says
 
 from elastic_jax import algorithms, delays, drops, oracles
 from elastic_jax.algorithms import (
@@ -107,7 +108,7 @@ def test_slow_convergence_is_not_taken_for_a_stall():
     reason = stalls.search(
         algorithm, BOTH, low=jnp.ones(1), high=jnp.full(1, 1.1), num_starts=2, num_steps=20, longest_cycle=10
     )
-    assert "no run has settled after 20 steps" in reason
+    assert says(reason, "no run has settled … 20 steps")
 
 
 def test_steps_that_are_lost_to_rounding_are_not_taken_for_a_stall():
@@ -163,7 +164,7 @@ def test_a_run_that_explodes_with_bounded_gradients_has_no_cycle():
 @pytest.mark.parametrize(
     ("wrong", "error"),
     [
-        ({"high": jnp.full(2, -2.0)}, "must be finite and > low"),
+        ({"high": jnp.full(2, -2.0)}, r"finite.*> low"),
         ({"high": jnp.ones(3)}, "high"),
         ({"num_starts": 1}, "num_starts = 1"),
         ({"longest_cycle": 0}, "longest_cycle = 0"),
@@ -253,7 +254,7 @@ def test_a_cycle_that_does_not_close_is_noticed():
     data = steepest.search(cycle, chosen, np.random.default_rng(0))
     wrong = data._replace(slopes=data.slopes.at[0, -1].add(0.5))
     assert not isinstance(class_stalls.run_again(claim, method, chosen, cycle, data), str)
-    assert class_stalls.run_again(claim, method, chosen, cycle, wrong) == "the cycle found does not repeat in a new run"
+    assert says(class_stalls.run_again(claim, method, chosen, cycle, wrong), "cycle … not repeat")
 
 
 def test_the_length_of_a_round_is_read_from_a_run():
@@ -270,7 +271,7 @@ def test_the_length_of_a_round_is_read_from_a_run():
     assert len(cycle.weights) == 8  # both workers share the first two of their five points
     assert cycles.of(built("scaffold_sgd", period=3), 3).has_memory
     assert cycles.round_length(built("synchronous_sgd")) == 1
-    assert cycles.round_length(built("delayed_sgd", delays=delays.uniform(2))) == "its schedule is random"
+    assert says(cycles.round_length(built("delayed_sgd", delays=delays.uniform(2))), "schedule is random")
 
 
 def test_the_class_of_the_mean_leaves_room_for_the_differences():

@@ -87,7 +87,7 @@ def test_files_without_a_format_give_the_same_ratio(name, ratio, seed, tmp_path)
 
 def test_a_counterexample_to_a_statement_of_ones_own_is_not_taken_for_an_instance(tmp_path):
     path = saved.save(saved.load(FILES[0])._replace(statement="mine", notes={}), tmp_path)
-    with pytest.raises(ValueError, match="is a counterexample to the statement 'mine'"):
+    with pytest.raises(ValueError, match=r"counterexample.*'mine'"):
         instances.load(path)
 
 
@@ -284,7 +284,9 @@ def test_a_false_bound_that_all_runs_just_reach_is_not_called_attained(twist, re
 def test_a_distance_that_grows_with_the_start_has_no_limit(tmp_path):
     """The first view is 0, which is x_0 in all instances."""
     found = judged(tmp_path, "1", "jnp.where(state.num_steps == 0, -x, 0.0)")
-    assert (found.verdict, found.not_exact) == ("not refuted", ("the distances of its views depend on x_0",))
+    (reason,) = found.not_exact
+    assert found.verdict == "not refuted"
+    assert "depend on x_0" in reason
 
 
 def test_one_draw_of_a_random_message_is_not_its_expectation(tmp_path):

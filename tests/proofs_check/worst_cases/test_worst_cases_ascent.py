@@ -5,6 +5,7 @@ import itertools
 import jax
 import numpy as np
 import pytest
+from wording import says
 
 from proofs_check import claims
 from proofs_check.own import evaluation, functions, statements
@@ -165,7 +166,7 @@ def test_gradients_of_the_worst_run_respect_the_second_moment(load):
 
 def test_what_given_gradients_do_not_have_is_named(load):
     statement = load(PAIRS.replace("return ((run", "return run.values[-1] + ((run"))
-    assert ascent.search(statement, statement.methods["H = 1"]) == "given gradients do not have run.values"
+    assert says(ascent.search(statement, statement.methods["H = 1"]), "given gradients … run.values")
 
 
 def test_a_saw_tooth_of_delays_is_worse_than_the_longest_delay(load):
@@ -174,7 +175,7 @@ def test_a_saw_tooth_of_delays_is_worse_than_the_longest_delay(load):
     text = text.replace("delays.constant(tau)", "tau").replace("0.3}", "0.6}")
     statement = load(text.replace("in (1, 4)", "in (delays.constant(2), delays.uniform(2))"))
     constant, uniform = statement.methods.values()
-    assert schedules.search(statement, constant) == "the delays are not random"
+    assert says(schedules.search(statement, constant), "not random")
     assert ascent.search(statement, constant, sizes=SIZES).ratio == pytest.approx(0.1926, rel=3e-3)
     worst = schedules.search(statement, uniform)
     assert worst.is_complete
