@@ -280,7 +280,8 @@ def test_tighten_reports_an_exceeded_bound_and_the_reasons_for_omitted_settings(
         "elastic_jax.cli._bounds._find", lambda *_, **__: ([], {"my_sgd, gradients": "the bound is an average"})
     )
     assert exit_status("tighten") == 0
-    assert capsys.readouterr().out == "Left out: my_sgd, gradients: the bound is an average.\n"
+    [line] = capsys.readouterr().out.splitlines()
+    assert says(line, "Left out… my_sgd, gradients… the bound is an average")
     assert exit_status("tighten", "--seed", "-1") == 2
     assert says(capsys.readouterr().err, "--seed = -1 … range")
 

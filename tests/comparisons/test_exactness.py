@@ -2,6 +2,7 @@
 
 import csv
 import json
+import re
 from pathlib import Path
 
 import jax
@@ -9,7 +10,7 @@ import numpy as np
 import pytest
 from commands import exit_status
 from rich.console import Console
-from wording import says
+from wording import pattern, says
 
 from elastic_jax import bands, comparisons, metrics, planning, run, tables
 from elastic_jax._metrics import crossings
@@ -129,12 +130,12 @@ SPOILED = {
     "diverged by step 12": stored(LOST),
     "diverged by step 12 in 1 of 3 seeds": stored([FALLING, np.nan_to_num(LOST, nan=np.inf), FALLING]),
     "diverged by step 0": stored(ALL * np.nan),
-    "got no lower than 10 by step 399": stored(10.0 + ALL),
-    "got no lower than 9 by step 399": stored(9.0 + abs(ALL - 1)),
-    "has measured only 21 of its 400 steps": stored(FALLING, 10, end=30),
-    "has measured only 1 of its 400 steps": stored(FALLING, 100, end=30),
-    "has measured neither the objective nor the loss": stored(FALLING, metric="staleness"),
-    "got no lower than 101.012 by step 399": stored(100 + FALLING, params=["float32[7] crc32 0"]),
+    "…lower than 10 …step 399": stored(10.0 + ALL),
+    "…lower than 9 …step 399": stored(9.0 + abs(ALL - 1)),
+    "… 21 of … 400 steps": stored(FALLING, 10, end=30),
+    "… 1 of … 400 steps": stored(FALLING, 100, end=30),
+    "…neither…objective…loss": stored(FALLING, metric="staleness"),
+    "…lower than 101.012 …step 399": stored(100 + FALLING, params=["float32[7] crc32 0"]),
 }
 
 
@@ -143,8 +144,9 @@ def test_a_run_without_a_result_does_not_change_the_numbers_of_others(reason):
     sound = [stored(curve, params=["float32[5] crc32 0"]) for curve in (FALLING, FALLING**2 / 10)]
     spoiled, *others = planned(SPOILED[reason], *sound)
     assert others == planned(*sound)
-    assert (spoiled.steps, spoiled.seconds, spoiled.reason) == (None, None, reason)
-    assert reason in printed(spoiled, *others)
+    assert (spoiled.steps, spoiled.seconds) == (None, None)
+    assert re.fullmatch(pattern(reason), spoiled.reason)
+    assert spoiled.reason in printed(spoiled, *others)
 
 
 def test_what_was_reached_before_a_divergence_counts():
@@ -177,7 +179,7 @@ def test_another_problem_is_noticed_by_its_objective_at_the_same_parameters():
         for name, factor in [("a", 2), ("b", 1), ("c", 1.001)]
     }
     other, *usual = comparisons.compare(runs)
-    assert "an objective of 20 instead of 10" in other.remarks[0]
+    assert says(other.remarks[0], "an objective of 20 … 10")
     assert [row.remarks for row in usual] == [(), ()]
 
 

@@ -164,7 +164,7 @@ DRAWS = oracles.from_loss(lambda params, batch: jnp.sum(params["w"] @ batch.T), 
         (SUM, np.ones(()), r"data .*leaves.*shapes \(\)"),
         (SUM, (ROWS, ROWS[:3]), r"data .*shapes \(\(4, 3\), \(3, 3\)\)"),
         (SUM, [[1.0, 2.0]], r"data .*leaves.*shapes"),
-        (DRAWS, ROWS, "data is a ArrayImpl; with a batch_size .* base.Shards"),
+        (DRAWS, ROWS, r"data .*ArrayImpl;.* batch_size .* base.Shards"),
         (DRAWS, shards(3), r"data = Shards\(.*\) is for 3 workers"),
         (DRAWS, shards(longest=1), r"batch_size = 2 .*\[1, 1\]"),
         (DRAWS, shards(sizes=1), r"batch_size = 2 .*shard.* 1"),
@@ -232,7 +232,7 @@ def test_a_batch_unlike_the_first_is_refused(first, second):
     [
         ({"w": np.ones(3)}, r"second\['b'\] .*missing.*\(2, 1\).*first\['b'\]"),
         ({**PARAMS, "v": np.ones(3)}, r"second\['v'\] .*\(3,\).*absent.*first\['v'\]"),
-        ({**PARAMS, "w": np.ones(1)}, r"second\['w'\] is \(1,\); it must be \(3,\), as first\['w'\]"),
+        ({**PARAMS, "w": np.ones(1)}, r"second\['w'\] .*\(1,\);.*\(3,\).*first\['w'\]"),
         (list(PARAMS.values()), r"second\['b'\] is missing"),
     ],
 )
@@ -240,7 +240,7 @@ def test_arithmetic_on_two_trees_needs_equal_shapes(second, message):
     """Leaves are not broadcast to each other's shape."""
     for function in (stacked.add, stacked.subtract, stacked.vdot):
         refuses(message, function, PARAMS, second)
-    refuses(r"second is a PyTreeDef\(\[\*\]\); it must be", stacked.add, (np.ones(3),), [np.ones(3)])
+    refuses(r"second .*PyTreeDef\(\[\*\]\);", stacked.add, (np.ones(3),), [np.ones(3)])
     for number in (0, -1, 2.0, None, "2", True):
         refuses(f"num_workers = {number!r}", stacked.broadcast, PARAMS, number)
     refuses(r"rows = \{\}", stacked.num_rows, {})

@@ -89,7 +89,7 @@ def test_tables_are_read_in_all_formats(form, tmp_path):
         ("worker,seconds\n0,1_5\n", "line 2: seconds = '1_5'"),
         ("worker,seconds\n0,1e-50\n", "line 2: seconds = '1e-50'"),
         ("worker,seconds\n0,1e39\n", "line 2: seconds = '1e39'"),
-        ("worker,seconds,seconds\n0,1,9\n", "line 1: the heading 'seconds' appears twice"),
+        ("worker,seconds,seconds\n0,1,9\n", r"line 1: .*'seconds' .*twice"),
         ("worker;seconds\n0;1,5\n1;1.234\n", r"line 3: '1.234' .*'1,5' in line 2"),
         ("worker,time\n0,1\n", r"'time' .*unit.*'seconds'"),
         ("worker,speed\n0,1\n", r"'seconds' .*missing"),

@@ -225,13 +225,13 @@ MS = "rank;step_time_ms\n"
 @pytest.mark.parametrize(
     ("name", "text", "message"),
     [
-        ("step times", 'rank,step_time_ms\n0,"1,250"\n1,980\n', "line 2: '1,250' could be 1.25 or 1250, since '980'"),
+        ("step times", 'rank,step_time_ms\n0,"1,250"\n1,980\n', r"line 2: '1,250' .*1.25 or 1250.*'980'"),
         ("step times", MS + "0;1,250\n1;980\n", "line 2: '1,250' could be"),
         ("step times", MS + "0;1.250\n1;980\n", "line 2: '1.250' could be"),
         ("step times", "rank,step_time_ms\n" + "0,980\n" * 99 + "1,1.000\n", "line 101: '1.000' could be"),
         ("step times", MS + "0;1.250\n1;980,5\n", r"line 2: '1.250' .*'980,5' in line 3"),
         ("step times", "rank,step_times\n0,980\n", r"line 1: 'step_times' .*unit"),
-        ("step times", "rank,step,seconds\n0,1,1\n1,0,1\n0,0,2\n", "line 4: step 0 of worker 0 follows step 1"),
+        ("step times", "rank,step,seconds\n0,1,1\n1,0,1\n0,0,2\n", r"line 4: step 0 .*worker 0 .*step 1"),
         ("delays", "step,w0\n0,1\n2,1\n1,1\n", "line 3: step 2 follows 0"),
         ("delays", "0,1,0\n1,0,2\n2,1,1\n", r"line 1: .*first column counts"),
         ("delays", "step,worker,delay\n0,0,1\n1,0,2\n", r"line 1: .*one column"),

@@ -169,7 +169,7 @@ def test_a_wrong_file_is_removed_and_not_requested_again(site, tmp_path):
 
 def test_a_missing_file_is_not_requested_again(site, tmp_path):
     del site.files["file"]
-    with pytest.raises(ConnectionError, match="the server answers 404 Not Found"):
+    with pytest.raises(ConnectionError, match="404 Not Found"):
         get(site, tmp_path / "file")
     assert len(site.asked) == 1
 

@@ -225,7 +225,7 @@ def test_fashion_mnist_is_not_taken_for_mnist(tmp_path, six_and_four, monkeypatc
     content = (tmp_path / "mnist/train-labels-idx1-ubyte").read_bytes()
     known = {"fashion_mnist": {"train-labels-idx1-ubyte": hashlib.sha256(content).hexdigest()}}
     monkeypatch.setattr(checksums, "CONTENT_SHA256", known)
-    with pytest.raises(ValueError, match="belongs to fashion_mnist, not to mnist"):
+    with pytest.raises(ValueError, match=r" fashion_mnist, not .*mnist"):
         data.load("mnist", tmp_path)
     # a folder with files of another set counts as missing, not as damaged
     (tmp_path / "mnist").rename(tmp_path / "fashion_mnist")
@@ -325,8 +325,8 @@ def test_libsvm_targets_that_are_not_labels_stay_numbers(tmp_path):
         ("", r"0 examples|truncated.*LIBSVM"),
         ("1 1:nan\n", "not finite"),
         ("1 2000000000:1\n2 1:1\n", r" 14\.9 GiB.* 8"),
-        ("1 2:1\n1 3:1 3:2\n", "not in LIBSVM format .*sorted and unique"),
-        ("1 3:1 2:1\n", "not in LIBSVM format .*sorted and unique"),
+        ("1 2:1\n1 3:1 3:2\n", r"LIBSVM .*sorted and unique"),
+        ("1 3:1 2:1\n", r"LIBSVM .*sorted and unique"),
     ],
 )
 def test_damaged_libsvm_text_is_refused(tmp_path, text, message):

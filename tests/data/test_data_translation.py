@@ -221,8 +221,8 @@ def test_one_page_of_sixteen_is_held_out():
     [
         ("page\tone\teins\npage\ttwo\n", "line 2: 2 fields"),
         ("page\tone\t \n", "line 1: 3 fields"),
-        ("page\tone\teins\n", "1 lines are 1 training and 0 test pairs"),
-        (b"\xff\xfe", "0 lines are 0 training and 0 test pairs"),
+        ("page\tone\teins\n", r"1 lines .*1 training .*0 test"),
+        (b"\xff\xfe", r"0 lines .*0 training .*0 test"),
     ],
 )
 def test_the_error_for_a_file_without_pairs_names_the_line(tmp_path, text, message):

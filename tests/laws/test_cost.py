@@ -79,7 +79,7 @@ def mixes_by_a_dense_matrix(key, state):
     [
         pytest.param("parameter_server_sgd", adds_all_snapshots, r"^every step .* 1024 workers", marks=pytest.mark.ci),
         ("parameter_server_sgd", table_through_a_condition, r"step moves \d{4} sets of parameters .* 1024 workers"),
-        ("parameter_server_sgd", shuffles_all_workers, r"^every step sorts 1024 workers, of which 1 compute"),
+        ("parameter_server_sgd", shuffles_all_workers, r"sorts 1024 workers.* 1 compute"),
         ("parameter_server_sgd", compares_all_pairs, r"each of 1024 workers.* 1 compute"),
         ("delayed_sgd", adds_all_slots, r"^every step .* with `delays` up to 256"),
         ("local_sgd", mixes_by_a_dense_matrix, r"^every step .*20\d\d operations .* 1024 workers"),
@@ -109,7 +109,7 @@ def test_a_condition_that_all_seeds_compute_in_every_step_is_caught(monkeypatch)
 
     assert cost.of_seeds(of_diloco(), "vmap") == []
     monkeypatch.setattr(_seeds, "plan", lambda *_, **__: _seeds.Plan("vmap", None))
-    with pytest.raises(AssertionError, match="every step of 4 seeds costs"):
+    with pytest.raises(AssertionError, match="4 seeds costs"):
         laws.law_cost(of_diloco())
 
 

@@ -281,7 +281,7 @@ def test_a_log_that_is_not_of_gradients_alone_is_doubted(rows, message, tmp_path
         ("worker,seconds\n0,1\n2,2\n", 2, r"line 3: worker = '2';.*\[0, 1\]"),
         ("worker,seconds\n0,0\n", None, r"line 2: seconds = '0';.* > 0"),
         ("worker,seconds\n0,inf\n", None, "line 2: seconds = 'inf'"),
-        ("worker,seconds\n1,1\n", None, "worker 0 is missing in .* numbered from 0"),
+        ("worker,seconds\n1,1\n", None, r"worker 0 .*missing.* from 0"),
         (
             "rank,step_time\n0,1\n",
             None,

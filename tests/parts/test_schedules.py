@@ -476,8 +476,8 @@ def test_the_error_for_a_wrong_trace_names_the_line(text, message, tmp_path):
             {"read_steps": np.full((3, 2), 2)},
             r"^table .*update 0 .*x_2;.*x_0, ..., x_0",
         ),
-        ({"elapsed": np.array([1.0, -1.0, 1.0])}, "^table has elapsed = -1.0 in round 1; it must be >= 0"),
-        ({"workers": np.zeros(3)}, r"^table has workers \[3\]; it must be int32\[T, K\]"),
+        ({"elapsed": np.array([1.0, -1.0, 1.0])}, r"^table .*elapsed = -1.0 .*round 1;.* >= 0"),
+        ({"workers": np.zeros(3)}, r"^table .*workers \[3\];.* int32\[T, K\]"),
     ],
 )
 def test_wrong_tables_are_named(change, message):

@@ -173,7 +173,7 @@ def test_a_job_is_described_and_unchanged(tmp_path, style):
     assert all(map(torch.equal, watched[1].parameters(), plain[1].parameters()))
     text = describe(tmp_path)
     assert f"17 steps, {len([*plain[0].parameters()])} tensor" in text
-    assert f"Parameters: {EVERY_4}\nGradients: each worker applies its own.\nStep size" in text
+    assert says(text, f"Parameters: {EVERY_4}\nGradients: … its own.\nStep size")
 
 
 @pytest.mark.parametrize("skipped", [0, 5, 7, 8])

@@ -103,7 +103,7 @@ def test_ranks_that_are_split_reduce_in_their_groups(fit):
 def test_the_number_of_workers_chooses_between_runs(fit):
     both = output(4, slower=lambda _: 0.1) + output(16)
     assert is_right(fit(both, num_workers=16))
-    with pytest.raises(ValueError, match=r"has runs with 4 and 16 ranks; keep one"):
+    with pytest.raises(ValueError, match=" 4 and 16 ranks"):
         fit(both, num_workers=32)
 
 

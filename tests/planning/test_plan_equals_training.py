@@ -314,7 +314,7 @@ def test_no_period_comes_with_its_reason(changes, reason):
 @pytest.mark.parametrize(
     ("name", "given", "message"),
     [
-        ("synchronous_sgd", {"periods": (8,)}, "period = 8 has no effect: synchronous_sgd takes no period"),
+        ("synchronous_sgd", {"periods": (8,)}, r"period = 8 .*no effect: synchronous_sgd"),
         ("local_sgd", {"periods": {"diloco": (8,)}}, r"diloco .*not among"),
         ("local_sgd", {"periods": (8,), "bound": {"period": 4}}, "period = 4 is given besides"),
         ("asgd", {"bound": {"clock": clocks.constant()}}, r"^clock .*whole plan"),

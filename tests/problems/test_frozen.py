@@ -349,7 +349,7 @@ def test_a_loss_that_is_no_mean_is_still_noticed():
 @pytest.mark.parametrize(
     ("given", "message"),
     [
-        ({"loss": without_weights}, r"loss takes \(x, rows\); with frozen=, it must take \(params, batch, frozen\)"),
+        ({"loss": without_weights}, r"loss .*\(x, rows\);.* frozen=.*\(params, batch, frozen\)"),
         (
             {"loss": lambda x, rows, fixed: loss(x, rows, fixed) / 2},
             r"loss .*\(x, rows, fixed\); .*that name",

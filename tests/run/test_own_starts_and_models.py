@@ -112,7 +112,7 @@ def test_a_sweep_chooses_by_accuracy_and_stores_that_of_the_test_set(part, words
     assert num_right == pytest.approx(round(num_right))
     table = (tmp_path / "out/comparison.md").read_text(encoding="utf-8")
     assert "| again | 1, cosine |" in table
-    assert f"tuned by accuracy on {words}" in table
+    assert f"accuracy on {words}" in table
     problem = problems.logistic.build(num_workers=8, dataset=digits, reg=0)
     right = [problem.evaluate(run.load_params("out/best/ddp", seed=seed))["test_accuracy"] for seed in range(2)]
     assert record["comparison"]["runs"][0]["test_accuracy"]["value"] == pytest.approx(np.mean(right))

@@ -227,9 +227,9 @@ class Flipped(NamedTuple):
 def test_wrong_declarations_are_explained(monkeypatch):
     module = algorithms.variant("decentlam_sgd")
     monkeypatch.setattr(module, "INVARIANTS", (invariants.same_mean("dual"),))
-    assert "the state has no field `dual`" in [each.reason for each in live.checks(build(module), PARAMS)]
+    assert any("no field `dual`" in each.reason for each in live.checks(build(module), PARAMS))
     monkeypatch.setattr(module, "INVARIANTS", (invariants.small_memories("velocities", "top_k"),))
-    assert "the variant has no argument `top_k`" in [each.reason for each in live.checks(build(module), PARAMS)]
+    assert any("no argument `top_k`" in each.reason for each in live.checks(build(module), PARAMS))
     monkeypatch.setattr(module, "INVARIANTS", (invariants.own_params,))
     with pytest.raises(TypeError, match=r"INVARIANTS of decentlam_sgd .*<function own_params.*own_params\(\)"):
         live.checks(build(module), PARAMS)

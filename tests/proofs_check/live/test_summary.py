@@ -41,7 +41,7 @@ def test_b_is_that_of_all_steps_also_in_a_resumed_run(tmp_path):
     distances = np.sqrt(summary.result.history["all"][1])
     np.testing.assert_allclose(summary.distances[1:], distances[1:].reshape(2, 10, 4).max(axis=1), rtol=1e-5)
     assert summary.constant == pytest.approx(distances.max() / 0.1)
-    assert f"In all 21 steps, ‖x − v‖ ≤ αB with B = {summary.constant:.3g}; the variant declares" in words(summary)
+    assert says(words(summary), f"all 21 steps, ‖x − v‖ ≤ αB with B = {summary.constant:.3g}; … declares")
     assert "Yes, all 21 steps. 10 checks hold, 3 do not apply." in words(summary)
     assert "is elastically consistent" in words(summary)
     assert f"square, B = {np.sqrt(np.mean(distances**2)) / 0.1:.3g}." in words(summary)

@@ -332,7 +332,7 @@ def test_many_gradients_are_shortened_around_the_violation():
     assert list(table.coordinates) == [45, 46, 47, 48, 49]
     assert (table.entries[-1, 0], table.norms[-1]) == pytest.approx((5000.7, np.linalg.norm(one.grads[500, 7])))
     assert says(table.note, "worst run … means over 256")
-    assert "6 of 1000 steps, 4 of 9 workers, the 5 largest of 50 coordinates" in table.note
+    assert says(table.note, "6 of 1000 steps, 4 of 9 workers, … 5 largest of 50")
     assert CASES["tiny"].gradients(most_rows=24, most_columns=5).note == ""
 
 

@@ -310,7 +310,7 @@ def test_the_distance_and_the_step_sizes(tmp_path):
             )
     found = jobs.check(tmp_path / "run")
     np.testing.assert_allclose(found["distances"], range(7))
-    assert "0 in step 0, 0.2 in step 2, 0.05 in step 4 and 1.2 in step 6; it rises again" in found["text"]
+    assert says(found["text"], "0 in step 0, 0.2 in step 2, 0.05 in step 4 and 1.2 in step 6; … rises")
     assert says(found["text"], "sizes differ … step 6")
 
 

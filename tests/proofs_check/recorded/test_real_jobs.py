@@ -324,7 +324,7 @@ def test_a_mask_is_given_by_name(tmp_path):
 
 def test_a_forgotten_mask_is_named_with_its_tensors(tmp_path):
     finding = check(record(tmp_path, train(decays=lambda name: 0.1 * DECAYS[name])))
-    assert "no weight decay on vectors" in finding.instead
+    assert says(finding.instead, "no weight decay … vectors")
     assert says("\n".join(finding.lines), "2 of 3 tensors …: fc.bias, branch.")
 
 

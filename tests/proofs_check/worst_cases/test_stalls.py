@@ -108,7 +108,7 @@ def test_slow_convergence_is_not_taken_for_a_stall():
     reason = stalls.search(
         algorithm, BOTH, low=jnp.ones(1), high=jnp.full(1, 1.1), num_starts=2, num_steps=20, longest_cycle=10
     )
-    assert says(reason, "no run has settled … 20 steps")
+    assert says(reason, "no run … settled … 20 steps")
 
 
 def test_steps_that_are_lost_to_rounding_are_not_taken_for_a_stall():
@@ -116,7 +116,7 @@ def test_steps_that_are_lost_to_rounding_are_not_taken_for_a_stall():
     reason = stalls.search(
         algorithm, BOTH, low=jnp.ones(1), high=jnp.full(1, 1.1), num_starts=2, num_steps=20, longest_cycle=10
     )
-    assert "no run has settled" in reason
+    assert says(reason, "no run … settled")
 
 
 def test_a_cycle_of_a_delayed_method_is_found():

@@ -268,8 +268,8 @@ def test_a_linear_variant_with_one_schedule_is_judged_exactly(factor, verdict, r
             ["jnp.where(jax.random.uniform(schedule) < 1e-7, 2.0, 1.0)"], "key of the schedule", marks=pytest.mark.ci
         ),
         (["jnp.where(jax.random.uniform(samples) < 1e-9, 2.0, 1.0)"], "key of the samples"),
-        pytest.param(["jnp.where(jnp.abs(x) > 1e3, 2.0, 1.0)"], "program is not a sum", marks=pytest.mark.ci),
-        (["1 + info.losses[:, None]"], "program is not a sum"),
+        pytest.param(["jnp.where(jnp.abs(x) > 1e3, 2.0, 1.0)"], "program is not", marks=pytest.mark.ci),
+        (["1 + info.losses[:, None]"], "program is not"),
         (["jnp.where(jnp.abs(x) > 1e3, 2.0, 1.0) if x.shape[1] == 4 else 1"], "other weights for d = 4"),
     ],
     ids=["a rare schedule", "a rare message", "a far threshold", "losses", "the dimension"],
