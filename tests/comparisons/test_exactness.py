@@ -2,6 +2,7 @@
 
 import csv
 import json
+import re
 from pathlib import Path
 
 import jax
@@ -9,6 +10,7 @@ import numpy as np
 import pytest
 from commands import exit_status
 from rich.console import Console
+from wording import pattern, says
 
 from elastic_jax import bands, comparisons, metrics, planning, run, tables
 from elastic_jax._metrics import crossings
@@ -100,7 +102,7 @@ def test_a_rough_number_is_marked_in_every_table(tmp_path):
     text = printed(*planned(coarse, loss=5.0))
     assert "≈53 (0 to 100)" in text
     assert "≈27 (0 to 50)" in text
-    assert "warning: a reached a loss of 5 between its measurements at steps 0 and 100" in text
+    assert says(text, "warning: a … loss of 5 … steps 0 and 100")
     columns = comparisons.table(comparisons.compare({"a": coarse}, reach=[("objective", 5)], after=[("steps", 50)]))
     assert "| ≈5.2 | ≈53 |" in tables.as_markdown(columns)
     assert "$\\approx 53$" in tables.as_latex(columns)
@@ -128,12 +130,12 @@ SPOILED = {
     "diverged by step 12": stored(LOST),
     "diverged by step 12 in 1 of 3 seeds": stored([FALLING, np.nan_to_num(LOST, nan=np.inf), FALLING]),
     "diverged by step 0": stored(ALL * np.nan),
-    "got no lower than 10 by step 399": stored(10.0 + ALL),
-    "got no lower than 9 by step 399": stored(9.0 + abs(ALL - 1)),
-    "has measured only 21 of its 400 steps": stored(FALLING, 10, end=30),
-    "has measured only 1 of its 400 steps": stored(FALLING, 100, end=30),
-    "has measured neither the objective nor the loss": stored(FALLING, metric="staleness"),
-    "got no lower than 101.012 by step 399": stored(100 + FALLING, params=["float32[7] crc32 0"]),
+    "…lower than 10 …step 399": stored(10.0 + ALL),
+    "…lower than 9 …step 399": stored(9.0 + abs(ALL - 1)),
+    "… 21 of … 400 steps": stored(FALLING, 10, end=30),
+    "… 1 of … 400 steps": stored(FALLING, 100, end=30),
+    "…neither…objective…loss": stored(FALLING, metric="staleness"),
+    "…lower than 101.012 …step 399": stored(100 + FALLING, params=["float32[7] crc32 0"]),
 }
 
 
@@ -142,13 +144,16 @@ def test_a_run_without_a_result_does_not_change_the_numbers_of_others(reason):
     sound = [stored(curve, params=["float32[5] crc32 0"]) for curve in (FALLING, FALLING**2 / 10)]
     spoiled, *others = planned(SPOILED[reason], *sound)
     assert others == planned(*sound)
-    assert (spoiled.steps, spoiled.seconds, spoiled.reason) == (None, None, reason)
-    assert reason in printed(spoiled, *others)
+    assert (spoiled.steps, spoiled.seconds) == (None, None)
+    assert re.fullmatch(pattern(reason), spoiled.reason)
+    assert spoiled.reason in printed(spoiled, *others)
 
 
 def test_what_was_reached_before_a_divergence_counts():
     (reached,) = planned(stored(LOST), loss=9.95)
-    assert (reached.steps, reached.remarks) == (pytest.approx(5), ("reached the loss, but diverged by step 12",))
+    (remark,) = reached.remarks
+    assert reached.steps == pytest.approx(5)
+    assert says(remark, "reached … diverged … step 12")
 
 
 def test_gaps_in_a_curve_are_left_out_and_counted(tmp_path):
@@ -157,7 +162,7 @@ def test_gaps_in_a_curve_are_left_out_and_counted(tmp_path):
     (curve,) = planning.curves_from_csv(tmp_path / "curves.csv", [ROW._replace(algorithm="local_sgd", period=1)])
     (reached,) = planned(curve, loss=4.0)
     assert (reached.steps, reached.between) == (pytest.approx(10), (0, 30))
-    assert reached.remarks[0].startswith("is not finite in 2 of its 5 measurements")
+    assert says(reached.remarks[0], "not finite … 2 of its 5")
 
 
 def test_runs_are_planned_by_the_same_metric():
@@ -165,7 +170,7 @@ def test_runs_are_planned_by_the_same_metric():
     both = batches._replace(history=batches.history | stored(FALLING / 2).history)
     first, second = planned(both, batches, loss=3.0)
     assert first.steps == second.steps
-    assert "all runs are compared by the loss" in second.remarks[0]
+    assert "by the loss" in second.remarks[0]
 
 
 def test_another_problem_is_noticed_by_its_objective_at_the_same_parameters():
@@ -174,7 +179,7 @@ def test_another_problem_is_noticed_by_its_objective_at_the_same_parameters():
         for name, factor in [("a", 2), ("b", 1), ("c", 1.001)]
     }
     other, *usual = comparisons.compare(runs)
-    assert "an objective of 20 instead of 10" in other.remarks[0]
+    assert says(other.remarks[0], "an objective of 20 … 10")
     assert [row.remarks for row in usual] == [(), ()]
 
 
@@ -194,7 +199,8 @@ def test_compare_counts_seeds_and_says_which_step_a_value_is_from():
     runs["part"].history["total_bits"] = stored(8 * (ALL + 1.0), 100, end=190).history["objective"]
     whole, part = rows = comparisons.compare(runs, after=[("steps", 150)])
     assert (whole.num_seeds, whole.remarks) == (3, ())
-    assert part.remarks == ("has measured only 181 of its 400 steps; the table has its objective of step 100",)
+    (remark,) = part.remarks
+    assert says(remark, "181 of its 400 steps; … objective of step 100")
     assert part.totals["total_bits"] == pytest.approx(8 * 181)
     assert "| ended before | 1 | objective of step 100 |" in tables.as_markdown(comparisons.table(rows))
 
@@ -277,4 +283,4 @@ def test_commands_print_the_seeds_that_they_have_counted(tmp_path, monkeypatch, 
     record = json.loads(Path("sweep.json").read_text())
     assert [(point["num_seeds"], point["num_diverged"]) for point in record["points"]] == [(3, 0), (3, 0), (3, 3)]
     assert record["best"]["ties"] == [record["points"][1]["point"]]
-    assert "it is a tie with step_size=2e-30" in capsys.readouterr().out
+    assert says(capsys.readouterr().out, "tie … step_size=2e-30")

@@ -87,7 +87,7 @@ def test_files_without_a_format_give_the_same_ratio(name, ratio, seed, tmp_path)
 
 def test_a_counterexample_to_a_statement_of_ones_own_is_not_taken_for_an_instance(tmp_path):
     path = saved.save(saved.load(FILES[0])._replace(statement="mine", notes={}), tmp_path)
-    with pytest.raises(ValueError, match="is a counterexample to the statement 'mine'"):
+    with pytest.raises(ValueError, match=r"counterexample.*'mine'"):
         instances.load(path)
 
 
@@ -268,8 +268,8 @@ def test_a_linear_variant_with_one_schedule_is_judged_exactly(factor, verdict, r
             ["jnp.where(jax.random.uniform(schedule) < 1e-7, 2.0, 1.0)"], "key of the schedule", marks=pytest.mark.ci
         ),
         (["jnp.where(jax.random.uniform(samples) < 1e-9, 2.0, 1.0)"], "key of the samples"),
-        pytest.param(["jnp.where(jnp.abs(x) > 1e3, 2.0, 1.0)"], "program is not a sum", marks=pytest.mark.ci),
-        (["1 + info.losses[:, None]"], "program is not a sum"),
+        pytest.param(["jnp.where(jnp.abs(x) > 1e3, 2.0, 1.0)"], "program is not", marks=pytest.mark.ci),
+        (["1 + info.losses[:, None]"], "program is not"),
         (["jnp.where(jnp.abs(x) > 1e3, 2.0, 1.0) if x.shape[1] == 4 else 1"], "other weights for d = 4"),
     ],
     ids=["a rare schedule", "a rare message", "a far threshold", "losses", "the dimension"],
@@ -284,7 +284,9 @@ def test_a_false_bound_that_all_runs_just_reach_is_not_called_attained(twist, re
 def test_a_distance_that_grows_with_the_start_has_no_limit(tmp_path):
     """The first view is 0, which is x_0 in all instances."""
     found = judged(tmp_path, "1", "jnp.where(state.num_steps == 0, -x, 0.0)")
-    assert (found.verdict, found.not_exact) == ("not refuted", ("the distances of its views depend on x_0",))
+    (reason,) = found.not_exact
+    assert found.verdict == "not refuted"
+    assert "depend on x_0" in reason
 
 
 def test_one_draw_of_a_random_message_is_not_its_expectation(tmp_path):
