@@ -1,4 +1,4 @@
-"""What the manual documents: the modules of the reference, the flags of commands, and the keys of `--json`."""
+"""The documented interface: the modules of the reference, the flags of commands, and the keys of `--json`."""
 
 import dataclasses
 import functools

@@ -1,4 +1,4 @@
-"""What stored runs of `train` and `sweep` began without. They go on without it."""
+"""Features that stored runs of `train` and `sweep` began without, and continue without."""
 
 from collections.abc import Mapping
 from typing import Any

@@ -33,7 +33,7 @@ _IN_FORMAT_1 = {"matmul_precision": None, "threefry_partitionable": True}
 
 
 class Obstacles(NamedTuple):
-    """What keeps a call from resuming a stored run."""
+    """The reasons why a call cannot resume a stored run."""
 
     differences: list[str]
     """The settings that differ, as 'path: old -> new'."""

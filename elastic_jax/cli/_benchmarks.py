@@ -69,7 +69,7 @@ class Failure:
 
 
 class Timing(NamedTuple):
-    """What all measurements of one command share."""
+    """The settings and failures of all measurements of one command."""
 
     rounds: int
     markdown: Path | None

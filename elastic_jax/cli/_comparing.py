@@ -15,7 +15,7 @@ from elastic_jax.run._results import SAMPLED
 
 
 class Drawing(NamedTuple):
-    """How figures are drawn."""
+    """The look of figures."""
 
     log: str | None
     style: str

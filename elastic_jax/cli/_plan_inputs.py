@@ -29,7 +29,7 @@ Within it, a simulation in float32 neither overflows nor gives 0.
 
 
 class Typed(NamedTuple):
-    """How the cluster was described, for messages that name what to change; None if not given."""
+    """The description of the cluster as it was typed, for messages that name what to change; None if not given."""
 
     step_times: Path | None
     step_seconds: float | str | None

@@ -1,4 +1,4 @@
-"""What `elastic-jax sweep` prints and writes of `run.tune` and `run.study`."""
+"""Print and write the results of `run.tune` and `run.study`, for `elastic-jax sweep`."""
 
 import contextlib
 import csv

@@ -1,4 +1,4 @@
-"""What `elastic-jax train` does: train any variant on any problem, and report."""
+"""Train any variant on any problem, and report, for `elastic-jax train`."""
 
 from __future__ import annotations
 

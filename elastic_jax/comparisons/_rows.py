@@ -75,7 +75,7 @@ class Row(NamedTuple):
     remarks: tuple[str, ...] = ()
     """Warnings, worded to follow the run's name, such as "diverged at step 12"."""
     seeds_share: str = ""
-    """What the run's seeds have in common, such as "the start"; "" for one seed."""
+    """The things that the run's seeds share, such as "the start"; "" for one seed."""
     test_accuracy: Band | None = None
     """The last test accuracy, if it was measured and is not among `values`."""
 

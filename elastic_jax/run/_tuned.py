@@ -29,7 +29,7 @@ class Tuned(NamedTuple):
 
     @property
     def other_metrics(self) -> list[str]:
-        """The final values that are shown beside the metric."""
+        """The final values that are shown next to the metric."""
         final = self.sweep.final
         names = ["test_accuracy", *(["objective", weighting.METRIC] if weighting.METRIC in final else [])]
         return [name for name in names if name in final and name != self.metric]
@@ -87,7 +87,7 @@ def _is_at_edge(name: str, best: Mapping[str, Any], points: Sequence[Mapping[str
 
 
 class Tuning(NamedTuple):
-    """What `run.tune` returns."""
+    """The result of `run.tune`."""
 
     metric: str
     """The metric that ranks the points."""
@@ -111,7 +111,7 @@ class Tuning(NamedTuple):
 
 
 class Study(NamedTuple):
-    """What `run.study` returns; `comparisons.study_rows` makes a table of it."""
+    """The result of `run.study`; `comparisons.study_rows` makes a table of it."""
 
     settings: Sequence[Mapping[str, str]]
     """{name: value as text} of each problem."""

@@ -210,7 +210,7 @@ class _Part:
 
 @dataclass(frozen=True)
 class _Tuner:
-    """What all methods of a call of `tune` share."""
+    """The settings that all methods of a call of `tune` share."""
 
     problem: Problem
     tuning_problem: Problem

@@ -30,6 +30,7 @@ from elastic_jax import (
 from elastic_jax._io import files
 from elastic_jax.algorithms import local_sgd
 from elastic_jax.data import archives, cifar, idx, pairs, pickles, wmt
+from elastic_jax.run._storage.checkpointing import Checkpoints
 from proofs_check import page, recorded
 
 pytestmark = [pytest.mark.slow, pytest.mark.ci]
@@ -82,7 +83,7 @@ CALLS = {
     "run": train,
     "sweep": partial(train, is_sweep=True),
     "read": run.read,
-    "checkpoints": run.Checkpoints,
+    "checkpoints": Checkpoints,
     "compare": lambda path: comparisons.read([path]),
     "table": partial(tables.save, []),
     "csv": partial(tables.save_csv, []),

@@ -23,9 +23,10 @@ from markdown_it import MarkdownIt
 from matplotlib.text import Text
 from rich.table import Table
 
-from elastic_jax import bands, figures, run, tables
+from elastic_jax import bands, figures, tables
 from elastic_jax._io import texts
 from elastic_jax._reports import console
+from elastic_jax.run._storage.checkpointing import Checkpoints
 
 pytestmark = pytest.mark.slow
 
@@ -230,9 +231,9 @@ def test_commands_show_paths_and_labels_as_they_are(tmp_path, monkeypatch, capsy
 @pytest.mark.parametrize("name", [pytest.param("[ours]", marks=pytest.mark.ci), "a**", "a\\b", "\udcff", "a.__lock"])
 def test_checkpoints_can_be_read_in_a_folder_of_any_name(name, tmp_path):
     folder = tmp_path / name / "checkpoints"
-    with run.Checkpoints(folder) as checkpoints:
+    with Checkpoints(folder) as checkpoints:
         checkpoints.save(3, {"x": jnp.arange(2.0)})
-    with run.Checkpoints(folder) as checkpoints:
+    with Checkpoints(folder) as checkpoints:
         num_steps, tree = checkpoints.restore({"x": jnp.zeros(2)})
     assert (num_steps, tree["x"].tolist()) == (3, [0.0, 1.0])
     assert list(tmp_path.iterdir()) == [folder.parent]

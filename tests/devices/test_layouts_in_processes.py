@@ -26,6 +26,7 @@ from wording import says
 
 from elastic_jax import devices, metrics, oracles, processes, run
 from elastic_jax.algorithms import outer_optimizer_sgd
+from elastic_jax.run._storage.checkpointing import Checkpoints
 
 ROUNDING = {"rtol": 1e-9, "atol": 1e-12}
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings(r"ignore:.*continues.*other versions")]
@@ -98,7 +99,7 @@ def begin(place):
     train(mesh, data=iter(BATCHES[:, own]), num_steps=3, run_dir=place / "fed")
     train(mesh, num_steps=3, seeds=2, run_dir=place / "seeds")
     large = train(mesh, devices.place(LARGE, mesh), num_steps=3, run_dir=place / "large")
-    with run.Checkpoints(place / f"keys_{jax.process_index()}") as checkpoints:  # of this process alone
+    with Checkpoints(place / f"keys_{jax.process_index()}") as checkpoints:  # of this process alone
         checkpoints.save(1, {"key": jax.random.key(jax.process_index())})
         key = checkpoints.restore({"key": jax.random.key(9)})[1]["key"]
     found = {

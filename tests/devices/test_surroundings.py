@@ -25,6 +25,7 @@ from elastic_jax._io import files
 from elastic_jax.run import _peers
 from elastic_jax.run._scratch import Scratch
 from elastic_jax.run._storage import changes, optimizer_trials, run_records
+from elastic_jax.run._storage.checkpointing import Checkpoints
 from experiments.parts import jobs
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("as_users_run")]
@@ -64,7 +65,7 @@ def test_runs_that_need_not_save_only_warn_of_such_a_bucket(tmp_path, monkeypatc
 
 def test_a_failed_checkpoint_gives_its_reason(tmp_path, monkeypatch):
     mount_flat_bucket(monkeypatch)
-    with pytest.raises(OSError, match=r"Too many open files$"), run.Checkpoints(tmp_path) as checkpoints:
+    with pytest.raises(OSError, match=r"Too many open files$"), Checkpoints(tmp_path) as checkpoints:
         checkpoints.save(1, {"x": jax.numpy.ones(2)})
 
 

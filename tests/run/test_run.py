@@ -20,7 +20,7 @@ import pytest
 from trajectories import FIRST_OF_FAMILIES
 from trees import assert_close, assert_same, assert_same_run
 
-from elastic_jax import algorithms, base, data, devices, metrics, oracles, run
+from elastic_jax import algorithms, base, data, devices, keys, metrics, oracles, run
 from elastic_jax.algorithms import delayed_sgd, local_sgd, parameter_server_sgd
 from elastic_jax.problems import mlp
 from elastic_jax.run import _launch, _program
@@ -238,7 +238,7 @@ def test_a_moment_has_the_key_of_its_step(local: base.Algorithm) -> None:
         return jax.random.bits(base.split_key(moment.key).schedule)
 
     found = start(local, 5, metrics={"drawn": metrics.metric(drawn, 1)}).history["drawn"][1]
-    key = run.keys.unrolled(jax.random.key(3))
+    key = keys.unrolled(jax.random.key(3))
     expected = [int(jax.random.bits(base.split_key(base.step_key(key, t)).schedule)) for t in range(5)]
     assert found.tolist() == expected
 

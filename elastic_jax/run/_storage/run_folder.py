@@ -60,12 +60,12 @@ class OldRule(ConfigMismatch):
     """A run began by a rule that has been corrected since, and the call does not name that rule."""
 
     def __init__(self, folder: Path, old_values: Mapping[str, Any]) -> None:
-        """Say how to go on with the run in `folder`, or with the correction."""
+        """Say how to continue with the run in `folder`, or with the correction."""
         given = " ".join(f"{name}={value!r}" for name, value in old_values.items())
         flag = "--problem-set" if "intercept" in old_values else "--set"
         super().__init__(
-            f"{folder} was begun by an earlier version, with a rule that has been corrected since. To go on by the old "
-            f"rule, give {given}, on the command line with {flag}; for the corrected one, use another folder"
+            f"{folder} was begun by an earlier version, with a rule that has been corrected since. To continue by the "
+            f"old rule, give {given}, on the command line with {flag}; for the corrected one, use another folder"
         )
 
 

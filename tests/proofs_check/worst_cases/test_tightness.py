@@ -11,7 +11,7 @@ import pytest
 from commands import exit_status
 
 from elastic_jax import compressors
-from proofs_check import cases, claims, planted, settings
+from proofs_check import cases, claims, hardest, planted, settings
 from proofs_check.theory.compression import specimens
 from proofs_check.theory.consistency import error_feedback, late_messages
 from proofs_check.theory.identities.unsent_memory import has_error_feedback
@@ -156,7 +156,7 @@ def test_the_bound_for_error_feedback_is_nearly_attained_by_the_worst_compressor
     """The ratio is close to 1 for b(γ), but not for the larger constant of the paper."""
     checks = [
         check
-        for case in instances.hardest(has_error_feedback)
+        for case in hardest.stored(has_error_feedback)
         for check in claims.judged(error_feedback.ID, error_feedback.CLAIMS, case)
         if "shrunk" in check.setting
     ]
@@ -169,7 +169,7 @@ def test_the_bound_for_error_feedback_is_nearly_attained_by_the_worst_compressor
 def test_quick_proofs_use_a_single_instance():
     """With `is_quick`, each statement gets only one."""
     with cases.sizes(is_quick=True):
-        assert len(list(instances.hardest(late_messages.has_only_delays))) == 1
+        assert len(list(hardest.stored(late_messages.has_only_delays))) == 1
 
 
 @pytest.mark.parametrize("lost", [0.1, 0.75])
