@@ -48,7 +48,7 @@ def part(constructor: Any = None, *, name: str | None = None) -> Any:
     if constructor is None:
         return functools.partial(part, name=name)
     recorded = name or f"{constructor.__module__}.{constructor.__name__}"
-    signature = _SIGNATURES[recorded] = inspect.signature(constructor)
+    signature = register(recorded, constructor)
 
     @functools.wraps(constructor)
     def call(*args: Any, **keywords: Any) -> Any:
@@ -65,7 +65,7 @@ def part(constructor: Any = None, *, name: str | None = None) -> Any:
 def problem(build: Callable[Given, Made]) -> Callable[Given, Made]:
     """Decorate the `build` of a problem: its oracle remembers the call, without the data."""
     name = f"{build.__module__.removeprefix(f'{LIBRARY}.')}.{build.__name__}"
-    signature = _SIGNATURES[name] = inspect.signature(build)
+    signature = register(name, build)
 
     @functools.wraps(build)
     def call(*args: Any, **keywords: Any) -> Any:
@@ -88,6 +88,12 @@ def bind_arguments(signature: inspect.Signature, args: tuple[Any, ...], keywords
     bound = signature.bind(*args, **keywords)
     bound.apply_defaults()
     return dict(bound.arguments)
+
+
+def register(name: str, constructor: Callable[..., Any]) -> inspect.Signature:
+    """Return a constructor's signature, and keep it for `defaults_of`."""
+    _SIGNATURES[name] = inspect.signature(constructor)
+    return _SIGNATURES[name]
 
 
 def defaults_of(name: str) -> dict[str, Any]:

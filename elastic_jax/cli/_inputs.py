@@ -243,4 +243,5 @@ def _build_user_problem(what: str, module: ModuleType, bound: Mapping[str, Any],
     oracle = problem.oracle if isinstance(problem.oracle, partial) else partial(problem.oracle)
     recorded = {name: value for name, value in values.items() if name not in ("dataset", "mesh")}
     name = f"{module.__name__}.build"
+    descriptions.register(name, module.build)
     return problem._replace(oracle=descriptions.remember(oracle, name, recorded | {"oracle": problem.oracle}))

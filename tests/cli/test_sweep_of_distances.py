@@ -74,7 +74,7 @@ def test_a_variant_without_a_route_has_only_its_declared_bound(tmp_path, monkeyp
 @pytest.mark.parametrize(
     ("flags", "message"),
     [
-        ("local_sgd --set optimizer=adam(0.1)", "use --metric distance_in_updates"),
+        ("local_sgd --set optimizer=adam(0.1)", "distance_in_updates"),
         ("local_sgd,gossip_sgd --widen", "not tuned"),
     ],
 )

@@ -15,6 +15,7 @@ from wording import says
 
 from elastic_jax import bands, comparisons, figures, tables
 from elastic_jax._core import closures
+from elastic_jax._migrations import records
 from elastic_jax.comparisons import _settings
 from elastic_jax.run import StoredRun, Sweep
 
@@ -189,7 +190,7 @@ def test_a_captured_variable_without_a_value_is_left_out():
 
 def test_the_step_size_of_a_run_of_train_is_found():
     flags = {"algorithm": "local_sgd", "set": ["period=8", "optimizer=adam(0.001)"], "step_size": None}
-    assert _settings.step_size({"config": flags}) == "0.001"
+    assert _settings.step_size(records.upgraded({"algorithm": {}, "config": flags})) == "0.001"
     assert _settings.step_size({"config": flags | {"set": []}, "arguments": {"step_size": 0.1}}) == "0.1"
     assert _settings.step_size({"config": flags | {"set": ["optimizer=removed(0.1)"]}}) == ""
 

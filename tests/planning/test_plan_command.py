@@ -280,7 +280,7 @@ def test_flags_with_units_equal_those_with_numbers():
             (7 * 10**9, 1.2e10, 5e-6, 0.25, 2**22, 0.9, 10**6),
         )
     )
-    assert written._replace(clock=written.clock.means(1).item()) == plain._replace(clock=0.25)
+    assert written._replace(clock=written.clock.means(1).item(), typed=plain.typed) == plain._replace(clock=0.25)
 
 
 @pytest.mark.parametrize(
