@@ -14,6 +14,7 @@ import numpy as np
 import pytest
 
 from elastic_jax import _engine, algorithms, base, clocks, compressors, data, devices, metrics, oracles, run
+from elastic_jax._migrations import spellings
 from elastic_jax.algorithms import ef21_sgd, k_async_sgd, local_sgd, synchronous_sgd
 from elastic_jax.run._storage import changes, comparison
 from experiments.parts import record
@@ -292,8 +293,8 @@ def test_an_experiment_warns_of_a_file_that_has_changed(tmp_path):
         ("period", [4], [4, 4], False),
         ("config.problem", "./own.py", "own.py", True),
         ("config.problem", "./own.py", "other.py", False),
-        ("data[0]", "uint32[2]", "key<fry> uint32[2]", True),
+        ("data", ["uint32[2]"], ["key<fry> uint32[2]"], True),
     ],
 )
 def test_which_recorded_values_count_as_the_same(path, old, new, is_same):
-    assert (not list(comparison.differences(old, new, path))) == is_same
+    assert (not list(comparison.differences(*spellings.aligned(old, new, path), path))) == is_same

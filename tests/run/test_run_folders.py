@@ -23,6 +23,7 @@ from laws.cases import DEFAULTS, SINGLE
 
 from elastic_jax import clocks, compressors, delays, devices, run
 from elastic_jax._core import by_name, checksums, descriptions
+from elastic_jax._migrations import spellings
 from elastic_jax.algorithms import k_async_sgd
 from elastic_jax.problems import logistic
 from elastic_jax.run._storage import comparison, optimizer_trials, run_folder, run_records
@@ -85,7 +86,7 @@ def test_an_optimiser_is_identified_by_its_program_or_its_behaviour(first, secon
     found = list(comparison.differences({"optimizer": one}, {"optimizer": elsewhere}))
     assert len(found) < 3
     assert found[0].startswith(f"optimizer.{shown}")
-    assert list(comparison.differences({"trial": one["trial"]}, same)) == []
+    assert list(comparison.differences(*spellings.aligned({"trial": one["trial"]}, same))) == []
 
 
 def described(optimizer):
