@@ -68,7 +68,7 @@ def encoding_of(path: Path, content: bytes) -> str:
     as_utf_8 = content.decode(errors="replace")
     num_damaged = as_utf_8.count("\ufffd")
     if 0 < 2 * num_damaged < len(as_utf_8) - len(as_utf_8.encode("ascii", "ignore")):
-        raise ValueError(f"{path} is UTF-8 with a damaged character, as in a file that was cut off; mend or remove that")
+        raise ValueError(f"{path} is UTF-8 with a damaged character, as in a file that was cut off; mend or remove it")
     return "cp1252" if num_damaged else "utf_8"
 
 
