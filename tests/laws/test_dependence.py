@@ -7,7 +7,7 @@ import jax
 import jax.numpy as jnp
 import pytest
 
-from elastic_jax import base, laws, stacked
+from elastic_jax import base, invariants, laws, stacked
 from elastic_jax.base import Stacked, Unmixed
 
 pytestmark = pytest.mark.slow
@@ -66,14 +66,14 @@ def build(oracle, **given):
 
 def case(way, period, drift_period, *, counted):
     given = {"way": way, "period": period, "drift_period": drift_period, "counted": counted}
-    return laws.Case(way, SimpleNamespace(build=build, State=State), given)
+    return laws.Case(way, SimpleNamespace(build=build, State=State, INVARIANTS=(invariants.rounds("period"),)), given)
 
 
 @pytest.mark.parametrize(
     "settings", [pytest.param(("mean", 3, 5), marks=pytest.mark.ci), ("mean", 3, 6), ("server", 3, 4)], ids=str
 )
 def test_fields_may_be_shared_with_different_periods(settings):
-    """Nothing is declared. The stored mean x and the counter of steps are not messages."""
+    """Only the rounds are declared. The stored mean x and the counter of steps are not messages."""
     correct = case(*settings, counted=True)
     for law in (laws.law_period, laws.law_dependence, laws.law_bits, laws.law_global_step):
         law(correct)

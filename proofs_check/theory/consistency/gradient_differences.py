@@ -22,8 +22,6 @@ Source
     and 4 L², where three terms would give 6 σ² and 12 L². It is proved above.
 """
 
-from functools import partial
-
 import jax.numpy as jnp
 import numpy as np
 
@@ -34,9 +32,12 @@ from proofs_check.record import Hypothesis
 
 ID = "EC:X5"
 NAME = "differences of gradients"
-tried = partial(
-    claims.tried("isotropic", "rational", seeds=("nonconvex_logistic",), applies_to=cases.takes_all),
-    **cases.MANY_SHORT_RUNS,
+tried = claims.tried(
+    "isotropic",
+    "rational",
+    seeds=("nonconvex_logistic",),
+    applies_to=cases.takes_all,
+    sample_sizes=cases.MANY_SHORT_RUNS,
 )
 
 
