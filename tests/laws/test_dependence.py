@@ -12,6 +12,8 @@ from elastic_jax.base import Stacked, Unmixed
 
 pytestmark = pytest.mark.slow
 
+INVARIANTS = (invariants.rounds("period"),)
+
 
 class State(NamedTuple):
     num_steps: Any
@@ -66,7 +68,7 @@ def build(oracle, **given):
 
 def case(way, period, drift_period, *, counted):
     given = {"way": way, "period": period, "drift_period": drift_period, "counted": counted}
-    return laws.Case(way, SimpleNamespace(build=build, State=State, INVARIANTS=(invariants.rounds("period"),)), given)
+    return laws.Case(way, SimpleNamespace(build=build, State=State), given)
 
 
 @pytest.mark.parametrize(
