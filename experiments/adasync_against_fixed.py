@@ -95,20 +95,6 @@ class Config(images.Images):
     """Training images on which the loss of the curves is measured; None uses all."""
 
 
-EARLIER_SMALL = Config(
-    reduce=2,
-    num_examples=2048,
-    channels=(8, 16),
-    batch_size=32,
-    step_size=0.12,
-    clocks=("exponential", "shifted"),
-    window=10.0,
-    horizon=300.0,
-    first=5.0,
-    num_times=25,
-    starts=(1, 2, 4),
-)
-"""The set-up with which older folders of size small continue."""
 SIZES: Mapping[str, Config] = {
     "smoke": Config(
         dataset="digits",

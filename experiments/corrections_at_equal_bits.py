@@ -21,7 +21,7 @@ which all methods share.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import cache, partial
 from pathlib import Path
 from typing import Any
@@ -109,11 +109,6 @@ class Config(sweeps.PowersOfTwo):
     def budgets(self) -> dict[str, float]:
         """{budget: copies or seconds}."""
         return {BITS: self.copies, FAST: self.fast_seconds, SLOW: self.slow_seconds}
-
-    def replaced(self) -> Config | None:
-        """Return the configuration with the fewer steps that older run folders have."""
-        former = {400: 200, 2000: 1600, 20_000: 16_000}.get(self.num_steps)
-        return replace(self, num_steps=former) if former else None
 
 
 SIZES: Mapping[str, Config] = {

@@ -113,8 +113,6 @@ class Config:
     published_accuracy: float | None = None
 
 
-EARLIER_SMALL = Config(dataset="mnist", depth=8, num_steps=1280, num_examples=2048, num_test=2000, num_points=40)
-"""The set-up with which older folders of size small continue."""
 TUNED = Config(is_decayed=True, num_search_seeds=2, num_validation=5000)
 SIZES: Mapping[str, Config] = {
     "smoke": Config(

@@ -112,20 +112,6 @@ class Config:
         return tuple(fraction for fraction in self.fractions if fraction < 1)
 
 
-EARLIER_SMALL = Config(
-    dataset="mnist",
-    reduction=2,
-    num_examples=2048,
-    num_test=2000,
-    channels=(8, 16),
-    num_gradients=2560,
-    batch_size=16,
-    fractions=(1.0, 0.3, 0.1, 0.05, 0.01),
-    num_search_seeds=1,
-    drops=(0.5, 0.75),
-    num_points=20,
-)
-"""The set-up with which older folders of size small continue."""
 SIZES: Mapping[str, Config] = {
     "smoke": Config(dataset="digits", channels=(4, 4), num_gradients=240, fractions=(0.02,), delays=(8,)),
     "small": Config(

@@ -99,10 +99,6 @@ class Config(Network):
     zeta_periods: tuple[int, ...] = (1, 10)
     """For vgg: periods of both families in figure 6."""
 
-    def replaced(self) -> Config | None:
-        """Return the configuration with which older folders of size paper continue."""
-        return EARLIER_PAPER if self == SIZES["paper"] else None
-
 
 SIZES: Mapping[str, Config] = {
     "smoke": Config(
@@ -123,17 +119,6 @@ SIZES: Mapping[str, Config] = {
     "small": Config(),
     "paper": Config(periods=(1, 4, 24), ratios=(8.0,), block=120, every=7, num_seeds=64, **AS_PUBLISHED),
 }
-EARLIER_PAPER = Config(
-    ratios=(0.01, 0.1, 1.0, 10.0, 100.0),
-    num_steps=20_000,
-    num_seeds=64,
-    **images.LARGE,
-    batch_size=16,
-    num_network_steps=40_000,
-    num_network_seeds=10,
-    every=7,
-    block=1000,
-)
 
 
 def measure(config: Config, run_dir: Path) -> Results:

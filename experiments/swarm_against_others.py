@@ -15,7 +15,7 @@ seconds that this saves are not counted here.
 """
 
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from functools import cache, partial
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -83,14 +83,6 @@ class Config:
     the lowest training loss, which flatters it."""
 
 
-EARLIER_SMALL = Config(
-    network=replace(WHOLE, num_examples=2048, num_test=5000, step_size=0.05, scaling=0.5),
-    num_workers=(8, 32),
-    epochs=20.0,
-    multipliers=(1.0, 1.4),
-    is_searched=True,
-)
-"""The set-up with which older folders of size small continue."""
 SIZES: Mapping[str, Config] = {
     "smoke": Config(
         network=TINY,
@@ -100,9 +92,10 @@ SIZES: Mapping[str, Config] = {
         num_points=5,
         num_seeds=3,
     ),
-    "small": replace(
-        EARLIER_SMALL,
+    "small": Config(
         network=WHOLE,
+        num_workers=(8, 32),
+        is_searched=True,
         ways=(LARGE_BATCH, "D-PSGD", "AD-PSGD", "SGP", SWARM),
         epochs=3.0,
         multipliers=(1.0, 1.4, 2.0, 3.0),

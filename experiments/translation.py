@@ -130,20 +130,6 @@ class Config:
     """Quantised messages that were decoded wrongly are sent again in full."""
 
 
-EARLIER_SMALL = Config(
-    max_length=20,
-    width=64,
-    num_layers=1,
-    hidden_width=256,
-    num_steps=1200,
-    step_size=4e-3,
-    warm_up=150,
-    ways=tuple(WAYS),
-    multipliers=(1.0, 1.5),
-    search_steps=240,
-    resend=False,
-)
-"""The set-up with which older folders of size small continue."""
 SIZES: Mapping[str, Config] = {
     "smoke": Config(
         corpus=REVERSAL,
@@ -160,15 +146,20 @@ SIZES: Mapping[str, Config] = {
         num_samples=3,
         num_seeds=2,
     ),
-    "small": replace(
-        EARLIER_SMALL,
+    "small": Config(
+        max_length=20,
+        width=64,
+        num_layers=1,
+        hidden_width=256,
+        num_steps=1200,
+        warm_up=150,
+        multipliers=(1.0, 1.5),
         ways=(LARGE_BATCH, PLAIN_SWARM),
         step_size=0.016,
         search_steps=400,
         num_search_seeds=2,
         num_validation=1000,
         num_seeds=8,
-        resend=True,
     ),
     "paper": Config(
         num_subwords=4000,

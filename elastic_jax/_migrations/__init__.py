@@ -6,6 +6,7 @@ spellings     entries that an earlier version wrote in another way, or not at al
 rules         runs that began before a variant or a default was corrected
 commands      what runs of `train` and `sweep` began without
 sweeps        the points of a sweep that has recorded only its flags
+experiments   the configurations and questions of experiments
 checkpoints   the names and checksums of saved leaves
 recordings    the files of `Recorder`
 """

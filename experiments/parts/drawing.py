@@ -15,6 +15,7 @@ from matplotlib.text import Annotation
 import experiments
 from elastic_jax import figures
 from elastic_jax._io import units
+from elastic_jax._migrations.experiments import FORMER_QUESTIONS
 from experiments.parts import answer, catalogue, hidden, jobs, record, settings
 
 _look: ContextVar[tuple[str, str]] = ContextVar("look", default=("page", "sans"))
@@ -26,16 +27,6 @@ DATA_NAMES = {
 }
 LINE_INCHES = 0.14
 """Height of a line of the heading."""
-FORMER_QUESTIONS = {
-    "Which method pays off if workers have different data, at equal bits and in equal time?": (
-        "corrections_at_equal_bits"
-    ),
-    "Which asynchronous method for different data, when the slow worker has most of the curvature?": (
-        "different_data_in_time"
-    ),
-    "What does an error memory on outer gradients save, and when does it hurt?": "outer_error_memory",
-}
-"""{an earlier wording of a question: its experiment}. A folder names its experiment only by the question."""
 
 
 def styled(style: str, font: str) -> AbstractContextManager[None]:

@@ -1,9 +1,6 @@
 """Choose the configuration with which a stored folder resumes after the set-up of its size has changed.
 
-    python -m experiments.parts.set_ups NAME SIZE       stores the current set-up; run it before you change one
-
-`set_ups.jsonl` has a line for each earlier set-up: the experiment's module, and the content of its config.json.
-Some scripts define one more, as `EARLIER_SMALL` or `Config.replaced()`.
+python -m experiments.parts.set_ups NAME SIZE       stores the current set-up; run it before you change one
 """
 
 import json
@@ -16,17 +13,15 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 import experiments
+from elastic_jax._migrations import experiments as migrations
 from experiments.parts import settings
 
-FILE = Path(__file__).parents[1] / "set_ups.jsonl"
 FORMERLY = "formerly"
 """Metadata key for a field that corrects a result. It holds the value used by folders that predate the field."""
 FORMER_SMOKE = "former_smoke"
 """Metadata key for a field's earlier value at size smoke, with which existing smoke folders resume."""
 
 Config = TypeVar("Config")
-REMOVED = {"other_top"}
-"""Fields of stored configurations that had no effect, and that no experiment has any more."""
 Values = dict[str, Any]
 """{field: its value in JSON}; nested fields have names such as "network.dataset"."""
 
@@ -42,12 +37,10 @@ def reconcile(path: Path, config: Config, size: str) -> tuple[Config, bool]:
     requested = _flatten(describe(config, size))
     defaults = _flatten(describe(type(config)(), size)) | former_json
     try:
-        stored = _flatten(json.loads(path.read_text(encoding="utf-8")))
+        stored = _flatten(migrations.upgrade(json.loads(path.read_text(encoding="utf-8"))))
     except (ValueError, AttributeError) as error:
         raise ValueError(f"{path} is damaged ({error}); give another --run-dir") from error
-    stored = {name: defaults.get(name) for name in requested} | {
-        name: value for name, value in stored.items() if name not in REMOVED
-    }
+    stored = {name: defaults.get(name) for name in requested} | stored
     if stored == requested:
         return config, False
 
@@ -100,14 +93,9 @@ def restored(like: Any, stored: Any) -> Any:
 def _earlier_set_ups(config: Any, size: str) -> Iterator[Any]:
     """Yield what the same request meant in earlier versions: each earlier set-up, with the `--set` changes applied."""
     name = type(config).__module__
-    script: Any = sys.modules.get(name)
-    for module, stored in map(json.loads, FILE.read_text(encoding="utf-8").splitlines()):
-        if module == name and stored["size"] == size:
-            yield settings.with_values(restored(config, stored), settings.differences(config, script.SIZES[size]))
-    if hasattr(script, "EARLIER_SMALL"):
-        yield settings.with_values(script.EARLIER_SMALL, settings.differences(config, script.SIZES["small"]))
-    if hasattr(config, "replaced") and (replaced := config.replaced()):
-        yield replaced
+    for stored in migrations.earlier_set_ups(name, size):
+        changes = settings.differences(config, sys.modules[name].SIZES[size])
+        yield settings.with_values(restored(config, stored), changes)
 
 
 def _former_values(config: Any, size: str, prefix: str = "") -> dict[str, Any]:
@@ -140,5 +128,5 @@ def _find_conflicts(stored: Values, requested: Values) -> list[str]:
 
 if __name__ == "__main__":
     script = experiments.experiment(sys.argv[1])
-    with FILE.open("a", encoding="utf-8") as file:
+    with migrations.SET_UPS.open("a", encoding="utf-8") as file:
         print(json.dumps([script.__name__, describe(script.SIZES[sys.argv[2]], sys.argv[2])]), file=file)

@@ -141,24 +141,6 @@ def test_a_folder_of_another_configuration_is_refused(tmp_path):
         record.open_folder(tmp_path, Config(), size="smoke")
 
 
-def test_a_folder_goes_on_with_the_set_up_that_its_size_had(tmp_path):
-    @dataclass(frozen=True)
-    class Growing:
-        width: int = 1
-
-        def replaced(self):
-            return Growing(2) if self.width == 3 else None
-
-    assert record.open_folder(tmp_path / "new", Growing(3), size="paper") == Growing(3)
-    record.open_folder(tmp_path, Growing(2), size="paper")
-    for _ in range(2):
-        with pytest.warns(UserWarning, match=r"earlier.*paper.*continues"):
-            assert record.open_folder(tmp_path, Growing(3), size="paper") == Growing(2)
-    for config, size in ((Growing(4), "paper"), (Growing(3), "small")):
-        with pytest.raises(ValueError, match="another configuration"):
-            record.open_folder(tmp_path, config, size=size)
-
-
 def simulated(curvature, num_workers, step_size, delay, seed=0, num_steps=200_000):
     """Return the mean of (a x)² if a worker is missing the messages of the last `delay` steps."""
     noise = np.random.default_rng(seed).normal(size=(num_steps, num_workers))

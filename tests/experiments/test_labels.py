@@ -8,6 +8,7 @@ import pytest
 
 import experiments
 from elastic_jax import figures
+from elastic_jax._migrations.experiments import FORMER_QUESTIONS
 from elastic_jax._reports.console import report
 from experiments import asynchronous_methods_in_time, families_on_digits
 from experiments.parts import drawing, judging, pages, papers, record, settings, tables
@@ -71,7 +72,7 @@ def test_the_texts_of_a_users_experiment_are_shown_as_written(tmp_path, capsys):
     assert figure.axes[0].get_title() == figure.get_suptitle().strip() == text
 
 
-@pytest.mark.parametrize(("question", "name"), drawing.FORMER_QUESTIONS.items())
+@pytest.mark.parametrize(("question", "name"), FORMER_QUESTIONS.items())
 def test_a_folder_with_a_former_question_is_drawn_under_the_current_one(question, name, tmp_path, monkeypatch):
     script, figure = experiments.experiment(name), empty_figure()
     monkeypatch.setattr(script, "measure", lambda *_: Results([]))

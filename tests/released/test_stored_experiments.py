@@ -12,7 +12,8 @@ from archives import AS_DATA
 from commands import exit_status
 
 import experiments
-from experiments.parts import earlier, record
+from elastic_jax._migrations.experiments import REPLACED
+from experiments.parts import record
 
 STORED = Path(__file__).parents[1] / "stored"
 SIZES = json.loads(lzma.decompress((STORED / "experiment_sizes.json.xz").read_bytes()))
@@ -43,7 +44,7 @@ def test_every_size_of_a_released_version_is_continued_or_shown(commit, tmp_path
             assert exit_status("reproduce", name, "--size", size, "--run-dir", folder) == 0, label
             assert "an unfinished run of 0.1.0" in capsys.readouterr().out
             shown.add((name, size))
-    replaced = {(name, size) for name, sizes in earlier.SET_UPS.items() for size in sizes}
+    replaced = {(name, size) for name, sizes in REPLACED.items() for size in sizes}
     assert shown == (replaced if commit == "efac0cb" else set())
 
 
@@ -119,7 +120,7 @@ def test_a_folder_of_a_reworked_experiment_keeps_its_set_up(name, changes, tmp_p
     script, stored = experiments.experiment(name), SIZES["10e4aca"][f"{name} small"] | changes
     with pytest.warns(UserWarning, match="earlier set-up"):
         config = record.open_folder(begun(tmp_path, stored), replace(script.SIZES["small"], **changes), size="small")
-    assert config == replace(script.EARLIER_SMALL, **changes) == record.restored(config, stored)
+    assert replace(script.SIZES["small"], **changes) != config == record.restored(config, stored)
 
 
 @pytest.mark.parametrize(
