@@ -19,8 +19,9 @@ INSTALL = $(if $(UV),$(UV) pip install --python $(BIN)/python,$(BIN)/python -m p
 PROGRAMS ?= $(or $(if $(filter /%,$(firstword $(XDG_CACHE_HOME))),$(XDG_CACHE_HOME)),$(HOME)/.cache)/elastic_jax_ci/programs
 KEPT = PYTHONDONTWRITEBYTECODE= JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS=0 \
 	JAX_COMPILATION_CACHE_DIR="$$($(BIN)/python -m elastic_jax._core.compilation_cache "$(PROGRAMS)")"
-# Most of their time goes into compiling small programs that run once: XLA leaves out what takes it longest.
-QUICK = XLA_FLAGS="$$($(BIN)/python -c 'from elastic_jax._engine import xla; print(xla.quick_flags())')"
+# Most of their time goes into compiling small programs that run once: XLA leaves out what takes it longest, and
+# JAX does not note the Python stack of each operation.
+QUICK = JAX_TRACEBACK_IN_LOCATIONS_LIMIT=0 XLA_FLAGS="$$($(BIN)/python -c 'from elastic_jax._engine import xla; print(xla.quick_flags())')"
 
 # uv compiles no modules. Where Python keeps none either, as in many containers, every start would compile all of them: so
 # those that most commands need are imported once.

@@ -22,6 +22,26 @@ def distinct(paths):
     return sorted(((path, name) for (name, _), path in kinds.items()), key=lambda folder: folder[1])
 
 
+def with_each_difference(paths, always=()):
+    """Return fewer folders than `distinct`: a difference between versions that many names share stands once.
+
+    They are the fullest folder of each name, those in `always`, and a few others. Together these have each entry in
+    which any folder differs from the fullest one, and lack each entry that any folder lacks.
+    """
+    kinds = {(path, name): kind for path in paths for name, kind in _kinds(path).items()}
+    fullest = {name: (path, name) for path, name in sorted(kinds, key=lambda folder: len(kinds[folder]))}
+    differences = {
+        folder: {(entry, entry in kind) for entry in kind ^ kinds[fullest[folder[1]]]} for folder, kind in kinds.items()
+    }
+    chosen = {*fullest.values(), *(folder for folder in kinds if (folder[0].name, folder[1]) in always)}
+    left = set().union(*differences.values()).difference(*(differences[folder] for folder in chosen))
+    while left:
+        best = max(kinds, key=lambda folder: len(differences[folder] & left))
+        chosen.add(best)
+        left -= differences[best]
+    return sorted(chosen, key=lambda folder: folder[::-1])
+
+
 def _kinds(path):
     """Return {folder: what resuming it depends on}: its files, compared settings and saved leaves."""
     kinds = defaultdict(set)

@@ -72,6 +72,11 @@ def combined(variant):
     return {case: values for case, _, values in found} | {case: {value_of(case)} for case in in_turn}
 
 
+def mixed(variant):
+    """Return the cases of `combined` that `elastic-jax check` does not have, since they change several arguments."""
+    return [case for case, labels in combined(variant).items() if len(labels) > 1]
+
+
 def shared_out(cases):
     """Return {label: the cases that have this value, in the order in which they are to be tried}.
 

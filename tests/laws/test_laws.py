@@ -13,7 +13,7 @@ import pytest
 
 from elastic_jax import base, laws
 from elastic_jax.algorithms import k_batch_sync_sgd
-from laws.cases import DEFAULTS, OF_VARIANTS, PLANS, PRESETS, SINGLE, combined
+from laws.cases import DEFAULTS, OF_VARIANTS, PLANS, PRESETS, SINGLE, combined, mixed
 
 pytestmark = [
     pytest.mark.slow,
@@ -31,6 +31,9 @@ ALONE = {
 }
 """{case: a test parameter}. A parameter is a function that returns cases, and may build them."""
 TOGETHER = [pytest.param(functools.partial(combined, name), id=f"{name}(combined arguments)") for name in OF_VARIANTS]
+MIXED = [pytest.param(functools.partial(mixed, name), id=f"{name}(mixed arguments)") for name in OF_VARIANTS]
+COSTLY = (laws.law_live_checks, laws.law_route)
+"""Laws that compile large programs of their own. Cases that the command has checked are not repeated for them."""
 
 
 def check_each(law, cases):
@@ -45,7 +48,7 @@ def check_each(law, cases):
             error.add_note(f"in the case {case.name}")
             raise
     if len(reasons) == len(cases):
-        pytest.skip("; ".join(dict.fromkeys(reasons)))
+        pytest.skip("; ".join(dict.fromkeys(reasons)) or "there is no such case")
 
 
 def with_law(law, cases):
@@ -56,7 +59,13 @@ def with_law(law, cases):
     ("law", "cases"),
     [
         *(with_law(law, ALONE[case]) for case, case_laws in PLANNED.items() for law in case_laws),
-        *(with_law(law, cases) for cases in TOGETHER for law in (*laws.IN_ALL_CASES, laws.law_own_loop)),
+        *(
+            with_law(law, cases)
+            for cases in TOGETHER
+            for law in (*laws.IN_ALL_CASES, laws.law_own_loop)
+            if law not in COSTLY
+        ),
+        *(with_law(law, cases) for cases in MIXED for law in COSTLY),
         *(with_law(laws.law_own_loop, ALONE[case]) for case in SINGLE if not case.is_default),
     ],
 )

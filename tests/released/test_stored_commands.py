@@ -64,7 +64,7 @@ pytestmark = [
 
 
 ARCHIVES = sorted(STORED.glob("commands_*.tar.xz"))
-FOLDERS = archives.distinct(ARCHIVES)
+FOLDERS = archives.with_each_difference(ARCHIVES, always=OLD_RULES)
 
 
 def flags_without_a_folder(names):

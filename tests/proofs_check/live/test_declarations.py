@@ -13,6 +13,7 @@ import jax
 import numpy as np
 import pytest
 from marks import slow_except
+from products_of_cases import covering
 
 from elastic_jax import algorithms, base, invariants, laws, oracles, routes, stacked
 from elastic_jax._core import by_name
@@ -98,8 +99,16 @@ def renamed(name, algorithm, monkeypatch):
     )
 
 
+def kinds_declared(module):
+    """Return the route of a variant, and each kind of declaration with the roles of its fields."""
+    declared = [(getattr(each, "kind", each), *getattr(each, "fields", ())) for each in module.INVARIANTS]
+    return {getattr(module, "ROUTE", None), *declared}
+
+
+NAMES = list(algorithms.variants())
+WITH_EACH_KIND = {NAMES[place] for place in covering([*map(kinds_declared, algorithms.variants().values())])}
 SETTINGS = [
-    *algorithms.variants(),
+    *NAMES,
     *TEMPLATES,
     *(f"{name}_sgd {TOP}" for name in ("synchronous", "data_parallel", "outer_optimizer")),
     f"shared_memory_sgd num_workers=20 {TOP}",
@@ -117,11 +126,14 @@ SETTINGS = [
 ]
 
 
+def marks_of(setting):
+    if "swarm" in setting or "tracking" in setting:
+        return [pytest.mark.ci]
+    return [pytest.mark.full] * (setting in NAMES and setting not in WITH_EACH_KIND)
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "setting",
-    [pytest.param(each, marks=[pytest.mark.ci] * ("swarm" in each or "tracking" in each)) for each in SETTINGS],
-)
+@pytest.mark.parametrize("setting", [pytest.param(each, marks=marks_of(each)) for each in SETTINGS])
 def test_verdicts_stay_if_all_fields_are_renamed(setting, monkeypatch):
     name, *assignments = setting.split()
     algorithm = build(algorithms.variant(name), *assignments)

@@ -107,6 +107,7 @@ def assert_passes(verdicts, needed=("route", "EC:P4")):
 
 
 @pytest.mark.slow
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("optimizer", OPTIMIZERS)
 @pytest.mark.parametrize("name", ROUTED)
 def test_every_route_holds_with_every_optimiser(name, optimizer):
