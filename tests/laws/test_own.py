@@ -230,7 +230,7 @@ def test_modules_are_found_by_pythons_import_rules(tmp_path, monkeypatch):
     found = algorithms.variant("their_package.votes")
     assert found.build(print, num_workers=2).num_workers == 2
     point = metadata.EntryPoint("voting_sgd", "their_package.votes", algorithms.GROUP)
-    monkeypatch.setattr("elastic_jax._core.registry.entry_points", lambda group: [point] * (group == algorithms.GROUP))
+    monkeypatch.setattr("elastic_jax._core.registry.installed", {algorithms.GROUP: {point.name: point}}.get)
     assert algorithms.variant("voting_sgd") is found
     with pytest.raises(ValueError, match="did you mean 'voting_sgd'"):
         algorithms.variant("votin_sgd")
