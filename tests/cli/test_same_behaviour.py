@@ -65,7 +65,7 @@ def test_federated_presets_weight_clients_by_their_examples(command, capsys):
 @pytest.mark.parametrize("command", COMMANDS)
 def test_a_stored_run_keeps_its_equal_weights(command, monkeypatch):
     with monkeypatch.context() as earlier:
-        earlier.setattr(_inputs, "sizes_as_weights", lambda *_: {})
+        earlier.setattr(_inputs, "sizes_as_weights", lambda *_, **__: {})
         assert final_x(*command) == 5
     with pytest.warns(UserWarning, match="begun with equal worker_weights"):
         assert final_x(*command) == 5
