@@ -951,9 +951,8 @@ def from_csv(path: str | os.PathLike[str], *, num_workers: int | None = None) ->
     if there is a column `step`. Lines of different workers may be interleaved.
 
     The times must not include communication, because links and methods add it. A
-    `UserWarning` is issued if the times seem to include communication, if they keep
-    rising like seconds since the start, or if the first steps are far longer than the
-    others.
+    `UserWarning` is issued if the times seem to include communication, or if the first
+    steps are far longer than the others.
 
     Args:
         path: the file, which has a line of headings.
@@ -962,27 +961,36 @@ def from_csv(path: str | os.PathLike[str], *, num_workers: int | None = None) ->
     Raises:
         FileNotFoundError: if the file does not exist.
         ValueError: if a line is wrong (its number is given), a worker is missing, the
-            times do not have a unit, the table can be read in two ways, or the table is
-            larger than 1 GiB.
+            times do not have a unit or keep rising like seconds since the start, the
+            table can be read in two ways, or the table is larger than 1 GiB.
     """
     if num_workers is not None:
         num_workers = arguments.worker_count(num_workers)
     rows = _read(path, num_workers)
+    if _count_from_the_start(rows):
+        raise ValueError(
+            f"{path}: the times of each worker keep rising, like seconds since the start. If they are, give their "
+            "differences, or replay them with schedules.from_csv. If they are durations, pass them to clocks.recorded"
+        )
     for problem in _diagnose_times(rows):
         warnings.warn(f"{path}: {problem}", UserWarning, stacklevel=2)
     lists = [descriptions.Deferred(times.tolist) for times in rows]  # run folders record them in this form
     return descriptions.remember(_replay_clock(rows), "clocks.recorded", {"times": lists})
 
 
+def _count_from_the_start(rows: list[np.ndarray]) -> bool:
+    """Return whether times rise like those of a clock.
+
+    A few durations may rise by chance. Then they must also double, or be as large as dates.
+    """
+    changes = np.concatenate([np.diff(times[:1000]) for times in rows])
+    are_far = all(times[-1] >= 2 * times[0] or times[0] > 1e8 for times in rows)
+    return max(map(len, rows)) > 2 and _is_rising(changes, (MIN_STEPS - 1) * (1 if are_far else 2))
+
+
 def _diagnose_times(rows: list[np.ndarray]) -> Iterator[str]:
     """Yield reasons why the times probably measure more than the gradients alone."""
     min_length = min(map(len, rows))
-    if max(map(len, rows)) > 2 and _is_rising(np.concatenate([np.diff(times[:1000]) for times in rows]), MIN_STEPS - 1):
-        yield (
-            "the times of each worker keep rising, like seconds since the start, but are read as durations of steps. "
-            "If they count from the start, give their differences, or replay them with schedules.from_csv"
-        )
-        return
     if min_length < MIN_STEPS:
         return
 

@@ -222,7 +222,7 @@ class Table:
                 (vector * column.factor).astype(int if column.kind is str else column.kind, copy=False)
                 for vector, column in zip(values, columns, strict=True)
             ]
-        signs.warn()
+        signs.refuse_unusual_sign()
 
     def lines(self) -> Iterator[tuple[Sequence[int], list[str]]]:
         """Yield blocks of (line numbers, lines) from below the headings.

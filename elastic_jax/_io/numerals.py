@@ -7,7 +7,6 @@ to a whole number is an error.
 
 import math
 import re
-import warnings
 from collections.abc import Callable, Sequence
 
 import numpy as np
@@ -124,20 +123,18 @@ class Signs:
             by_cell[cell] = number if math.isfinite(number) else word(cell)
         return np.array([by_cell[cell] for cell in cells], np.float64)
 
-    def warn(self) -> None:
-        """Warn if an unusual decimal sign could be a thousands separator.
+    def refuse_unusual_sign(self) -> None:
+        """Raise a `ValueError` if an unusual decimal sign could be a thousands separator.
 
-        Which sign is unusual depends on the column separator. The warning requires that
-        the sign could separate thousands in all cells that have it.
+        Which sign is unusual depends on the column separator. It must be possible that
+        the sign separates thousands in all cells that have it.
         """
         sign = _OTHER[self._usual]
         small, line, cell = min(
             (example for key, example in self._ambiguous.items() if key[1] == sign), default=(100, 0, "")
         )
         if small < 100 and sign not in (*self._decimal, *self.thousands):  # few columns are all above 100,000
-            warnings.warn(
-                f"{self._readings(line, cell)}, and is read as the first; if it is not, {_REMEDY}", stacklevel=4
-            )
+            raise ValueError(f"{self._readings(line, cell)}; {_REMEDY}")
 
     def _observe(self, column: int, cell: str, line: int) -> None:
         if cell.isdecimal():

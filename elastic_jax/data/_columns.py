@@ -1,6 +1,7 @@
 """Survey the columns of a table for numbers, text and missing values (gaps)."""
 
 import itertools
+import re
 from collections import Counter
 from dataclasses import dataclass, field
 
@@ -17,6 +18,9 @@ GAPS = (*MISSING, ".", "-", "none", "unknown", "missing")
 
 In a column of names, a cell such as "-" can be a class.
 """
+IDENTIFIER = re.compile(r"(\b|_)(?i:id)(\b|_)|[a-z]I[dD]$|^(?i:index|rownames|unnamed: 0|)$")
+"""Matches headings such as `id`, `shop_id` and `CustomerId`."""
+_NUMBER = re.compile(r"(?i)^(#|((s|sl|sr|serial|row|line)[._ ]*)?(no|nr|num|number)\.?|row|line|idx)$")
 
 
 @dataclass
@@ -35,6 +39,9 @@ class Survey:
 def survey(table: Table, num_rows: int | None = None) -> list[Survey]:
     """Count the kinds of cells in each column, in all rows or in the first ones."""
     columns = list(itertools.starmap(Survey, enumerate(table.cells(table.repeated.lstrip("# ")))))
+    for title in table.head[: table.top - 1]:  # without headings, earlier examples are taken for titles
+        for column, cell in zip(columns, table.cells(title), strict=False):
+            column.has_heading_as_cell |= cell == column.heading
     for line, row in itertools.islice(table.rows(), num_rows):
         for column, cell in zip(columns, row, strict=False):
             if numerals.is_number(cell) or cell.lower() in TRUTH:
@@ -66,8 +73,8 @@ def refuse_slipped_line(table: Table, columns: list[Survey]) -> None:
             )
 
 
-def lacks_headings(columns: list[Survey]) -> bool:
-    """Return whether most headings look like data cells.
+def lacks_headings(columns: list[Survey], predicted: Survey) -> bool:
+    """Return whether most headings, among them the target's, look like data cells.
 
     The headings 0, 1, 2, ... that pandas writes do not count as data.
     """
@@ -75,12 +82,22 @@ def lacks_headings(columns: list[Survey]) -> bool:
     numbers = [column.heading for column in named if numerals.is_number(column.heading)]
     if numbers and numbers == list(map(str, range(len(numbers)))):
         return False
-    return sum(column.has_heading_as_cell or numerals.is_number(column.heading) for column in named) > len(named) / 2
+    like_cells = [column for column in named if column.has_heading_as_cell or numerals.is_number(column.heading)]
+    return predicted in like_cells and len(like_cells) > len(named) / 2
 
 
-def counts_lines(values: np.ndarray) -> bool:
-    """Return whether float[m] are row numbers, perhaps shuffled, or with some missing."""
+def are_row_numbers(heading: str, values: np.ndarray, targets: np.ndarray) -> bool:
+    """Return whether a column float[m] numbers the lines, and says nothing about the examples.
+
+    Consecutive numbers can also be a feature, such as a year. So either the heading must
+    call them an id or a number, or they must follow the lines of a table that is sorted
+    by its few targets.
+    """
     if len(values) < 5 or not np.isfinite(values).all() or np.any(values % 1):
         return False
     steps = np.diff(np.sort(values))
-    return steps.min() == np.median(steps) == 1
+    if not steps.min() == np.median(steps) == 1:
+        return False
+    num_runs = 1 + np.count_nonzero(targets[1:] != targets[:-1])
+    is_sorted = 1 < num_runs == len(np.unique(targets)) <= len(targets) / 10
+    return bool(IDENTIFIER.search(heading) or _NUMBER.search(heading) or (is_sorted and np.all(np.diff(values) > 0)))

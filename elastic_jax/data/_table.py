@@ -21,7 +21,7 @@ from elastic_jax._io.csv_tables import Column, Table
 from elastic_jax._reports.console import print_line
 from elastic_jax.data import _columns, _preparation
 from elastic_jax.data._columns import Survey
-from elastic_jax.data.dataset import Dataset, as_float32, from_parts, tell_classes
+from elastic_jax.data.dataset import Dataset, as_float32, from_parts, refuse_unclear_targets
 
 TARGET = Column(("target", "label", "labels", "class", "y"))
 WORKER = Column(("worker", "client", "worker_id", "client_id"), np.int64, -(2**53), 2**53, is_optional=True)
@@ -71,19 +71,19 @@ def load_path(
             raise ValueError(f"{path} has no value in {predicted.heading!r}, the column to predict")
         targets, *cells = (column[is_known] for column in (targets, *cells))
     elif not is_known.all():
-        warnings.warn(
-            f"{path}: the target seems to be missing in {unknown}, which counts as a class; {PREPARE} leaves them out",
-            stacklevel=2,
+        raise ValueError(
+            f"{path}: the target {predicted.heading!r} seems to be missing in {unknown}; {PREPARE} leaves them out. "
+            "If such a cell names a class, give that class another name"
         )
 
     # Classes and workers with names are numbered in alphabetical order.
     words, ranks = np.unique(np.array(list(table.words), object), return_inverse=True)
     workers = cells.pop(0) if owners else None
     if has_names:
-        _warn_of_misspellings(table, targets)
+        _refuse_misspellings(table, predicted, targets)
         targets = ranks[targets]
     if owners and not owners[0].counts["number"]:
-        _warn_of_misspellings(table, workers)
+        _refuse_misspellings(table, owners[0], workers)
         workers = ranks[workers]
 
     # The row numbers are split first, since features are fitted on the training part.
@@ -96,7 +96,7 @@ def load_path(
         workers=workers,
     )
     if regression is None and not has_names:
-        tell_classes(path, split, is_integer=True)
+        refuse_unclear_targets(path, split)
     if prepare:
         print_line(f"{path}, prepared on its {len(split.train_inputs)} training examples:")
         print_line(f"  {predicted.heading}: predicted" + ("" if is_known.all() else f"; {unknown} without it left out"))
@@ -104,7 +104,7 @@ def load_path(
             print_line(f"  {column.heading}: the owner of each example")
         for name in drop:
             print_line(f"  {name}: left out, as asked")
-    inputs = _stack_features(table, features, cells, split.train_inputs if prepare else None)
+    inputs = _stack_features(table, features, cells, targets, split.train_inputs if prepare else None)
     dataset = split._replace(
         train_inputs=inputs[split.train_inputs],
         test_inputs=inputs[split.test_inputs],
@@ -136,11 +136,11 @@ def _assign_roles(
 
     columns = _columns.survey(table, num_rows)
     predicted = columns[places[0]]
-    if _columns.lacks_headings(columns):
-        warnings.warn(
-            f"{table.path}: the first line that is read, line {table.top}, looks like an example but is used as the "
-            f"headings, so column {predicted.index + 1}, {predicted.heading!r}, is predicted. {ADD_HEADINGS}",
-            stacklevel=3,
+    if _columns.lacks_headings(columns, predicted):
+        raise ValueError(
+            f"{table.path}: the first line that is read, line {table.top}, looks like an example, and not like "
+            f"headings. {ADD_HEADINGS}; otherwise give column {predicted.index + 1}, {predicted.heading!r}, a heading "
+            "that is not like its cells"
         )
     # Spreadsheets save empty columns beside a table.
     kept = [
@@ -220,7 +220,7 @@ def _read(
 
 
 def _stack_features(
-    table: Table, features: list[Survey], cells: list[np.ndarray], train_rows: np.ndarray | None
+    table: Table, features: list[Survey], cells: list[np.ndarray], targets: np.ndarray, train_rows: np.ndarray | None
 ) -> np.ndarray:
     """Stack the columns into features float32[m, d].
 
@@ -228,35 +228,42 @@ def _stack_features(
     rows, and the function prints what was done.
     """
     path = table.path
+    words = list(table.words)
     blocks = []
     for column, values in zip(features, cells, strict=True):
+        has_numbers = train_rows is None or _preparation.has_quantities(column)
+        counts_lines = has_numbers and _columns.are_row_numbers(column.heading, values, targets)
+        if train_rows is None and counts_lines:
+            raise ValueError(
+                f"{path}: {column.heading!r} counts the lines, so in a sorted table it gives the target away. "
+                f"{REMEDY}. If it is a feature, give it a heading that says what it measures, and shuffle the lines"
+            )
         if train_rows is None:
             blocks.append(as_float32(f"{path}: {column.heading}", values))
-            if _columns.counts_lines(values):
-                warnings.warn(
-                    f"{path}: {column.heading!r} counts the lines, but is used as a feature; in a sorted table, it "
-                    f"gives the target away. {REMEDY}",
-                    stacklevel=3,
-                )
             continue
-        block, action = _preparation.to_features(column, values, train_rows)
+
+        if not has_numbers:
+            _preparation.refuse_unread_quantities(path, column, [words[i] for i in np.unique(values) if i >= 0])
+        if counts_lines:
+            block, action = None, "left out: it counts the lines"
+        else:
+            block, action = _preparation.to_features(column, values, train_rows)
         print_line(f"  {column.heading or f'column {column.index + 1}'}: {action}")
         if block is not None:
             blocks.append(block)
-            if not _preparation.has_quantities(column):
-                _warn_of_misspellings(table, values)
     if not blocks:
         raise ValueError(f"{path} has no column left to predict from")
     return np.column_stack(blocks)
 
 
-def _warn_of_misspellings(table: Table, indices: Any) -> None:
+def _refuse_misspellings(table: Table, column: Survey, indices: Any) -> None:
+    """Refuse names that differ only in case or in a stray mark. Single letters may, as in a set of characters."""
     words = list(table.words)
     first_spellings: dict[str, str] = {}
     for word in sorted(words[index] for index in np.unique(indices) if index >= 0):
-        first = first_spellings.setdefault(unicodedata.normalize("NFKC", word).casefold().strip(".*\0"), word)
-        if first != word:
-            warnings.warn(
-                f"{table.path}: {first!r} and {word!r} look alike, but count as different names", stacklevel=3
+        plain = unicodedata.normalize("NFKC", word).casefold().strip(".*\0") if len(word) > 1 else word
+        if (first := first_spellings.setdefault(plain, word)) != word:
+            raise ValueError(
+                f"{table.path}: {first!r} and {word!r} in the column {column.heading!r} look alike. If they are the "
+                "same, spell them alike; if not, give them names that differ by more"
             )
-            return

@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 
 from elastic_jax._io import files
-from elastic_jax.data.dataset import Dataset, as_float32, from_parts, tell_classes
+from elastic_jax.data.dataset import Dataset, as_float32, from_parts, refuse_unclear_targets
 
 KINDS = {
     "x": ("x", "inputs", "images", "features", "data"),
@@ -82,7 +82,7 @@ def load_path(path: Path, *, regression: bool | None = None, test_every: int | N
 
     dataset = from_parts(path.name, inputs, targets, test_every=test_every, regression=regression)
     if regression is None:
-        tell_classes(path, dataset, is_integer=np.issubdtype(targets[0].dtype, np.integer))
+        refuse_unclear_targets(path, dataset)
     return dataset
 
 

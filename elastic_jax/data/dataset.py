@@ -9,7 +9,6 @@ from __future__ import annotations
 import math
 import os
 import shlex
-import warnings
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -28,6 +27,8 @@ MAX_CLASSES = 1000
 
 With more values, the targets are treated as quantities, unless `regression=False`.
 """
+FEW_CLASSES = 20
+"""Up to this many different whole targets are taken for classes, whatever their values."""
 
 
 class Dataset(NamedTuple):
@@ -287,8 +288,7 @@ def from_parts(
 def as_float32(what: str, values: np.ndarray) -> np.ndarray:
     """Convert values [m, ...] to float32.
 
-    Raise an error if a value overflows, and warn if rounding hides how a feature
-    varies.
+    Raise a `ValueError` if a value overflows, or if rounding hides how a feature varies.
     """
     if len(values) and not np.can_cast(values.dtype, np.float32):
         _check_float32_range(what, values.min(axis=0).astype(float), values.max(axis=0).astype(float))
@@ -302,28 +302,32 @@ def _check_float32_range(description: str, low: np.ndarray, high: np.ndarray) ->
         raise ValueError(
             f"{description} has numbers of size {magnitude.max():.3g}, which are not finite in float32; rescale them"
         )
-    if np.any((low < high) & (high - low < 100 * float32_info.eps * magnitude)):
-        warnings.warn(
-            f"{description} varies too little for its size, so float32 blurs it; subtract its mean, as "
-            "--prepare does for the features of a table",
-            stacklevel=2,
+    varies = high - low > 100 * np.finfo(np.float64).eps * magnitude  # by more than the rounding of a constant
+    if np.any(varies & (high - low < 100 * float32_info.eps * magnitude)):
+        raise ValueError(
+            f"{description} varies too little for its size, so float32 would blur it; subtract its mean, as "
+            "--prepare does for the features of a table"
         )
 
 
-def tell_classes(path: Path, dataset: Dataset, *, is_integer: bool = False) -> None:
-    """Warn the user whether whole-number targets were read as classes or quantities.
+def refuse_unclear_targets(path: Path, dataset: Dataset) -> None:
+    """Raise a `ValueError` if whole targets could be classes as well as quantities.
 
-    There is no warning if the targets have two values, or if they are integers that
-    count from 0 without a gap.
+    They are classes if there are two, if they count from 0 or 1 without a gap, or if
+    there are at most `FEW_CLASSES` with two examples each on average. More than
+    `MAX_CLASSES` values are quantities, unless they count like that.
     """
-    num_classes = dataset.num_classes
-    targets = dataset.train_targets
-    are_numbered = is_integer and np.array_equal(np.asarray(dataset.classes), np.arange(num_classes))
-    if (num_classes > 2 and not are_numbered) or (not num_classes and np.all(targets == np.round(targets))):
-        warnings.warn(
-            f"{path}: its integer targets are used as {f'{num_classes} classes' if num_classes else 'quantities'}; "
-            "if they are quantities, pass regression=True (--regression), and if they are classes, regression=False",
-            stacklevel=3,
+    targets = np.concatenate([dataset.train_targets, dataset.test_targets])
+    values = np.unique(targets) if dataset.classes is None else dataset.classes
+    if len(values) <= 2 or np.any(values % 1):
+        return
+    are_numbered = values[0] in (0, 1) and values[-1] - values[0] == len(values) - 1
+    are_few = len(values) <= min(FEW_CLASSES, len(targets) / 2)
+    if (are_numbered or are_few) != bool(dataset.num_classes):
+        raise ValueError(
+            f"{path}: its targets are {len(values)} different whole numbers from {values[0]:.0f} to {values[-1]:.0f}. "
+            "If they are quantities, pass regression=True (--regression); if they are classes, pass regression=False "
+            "or number them from 0"
         )
 
 

@@ -19,7 +19,7 @@ import numpy as np
 from elastic_jax._core import arguments
 from elastic_jax._io import files, texts
 from elastic_jax.data import checksums
-from elastic_jax.data.dataset import Dataset, _check_float32_range, fetch_hint, from_parts, tell_classes
+from elastic_jax.data.dataset import Dataset, _check_float32_range, fetch_hint, from_parts, refuse_unclear_targets
 
 MAX_DENSE_BYTES = 8 << 30
 PACKED = (".bz2", ".gz", ".xz")
@@ -99,7 +99,7 @@ def load_path(
     name = path.name if name is None else name
     dataset = _build_dataset(paths, name, how, num_features, test_every=test_every, regression=regression)
     if regression is None:
-        tell_classes(path, dataset)
+        refuse_unclear_targets(path, dataset)
     return dataset
 
 

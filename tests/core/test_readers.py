@@ -160,6 +160,6 @@ def test_seconds_since_the_start_are_not_taken_for_step_times(seed, tmp_path):
         np.testing.assert_allclose(step_times(path, **workers, seconds=elapsed, **{name: factor * steps}), steps)
     with pytest.warns(UserWarning, match="'seconds' is read"):
         np.testing.assert_allclose(step_times(path, **workers, seconds=steps, time_s=elapsed), steps)
-    with pytest.warns(UserWarning, match="like seconds"):
+    with pytest.raises(ValueError, match="like seconds"):
         step_times(path, **workers, seconds=elapsed + 1)
     np.testing.assert_allclose(step_times(path, **workers, seconds=steps), steps)

@@ -240,14 +240,14 @@ def test_the_published_test_file_is_found_automatically(packed, test, tmp_path):
 
 
 def test_integers_are_classes_or_quantities(tmp_path):
-    """The user decides. Otherwise, the loader reports its choice."""
+    """The user decides. Otherwise, the loader asks."""
     path = written(tmp_path / "rings", "10 1:0.5\n7 1:0.25\n9 1:2\n12 1:1\n")
     found = data.load_libsvm(path, test_every=None, regression=True)
     assert (found.num_classes, found.train_targets.tolist()) == (0, [10, 7, 9, 12])
-    with pytest.warns(UserWarning, match=r" 4 classes.*regression=True"):
-        found = data.load(path)
+    with pytest.raises(ValueError, match=r" 4 different.*regression=True"):
+        data.load(path)
+    found = data.load(path, regression=False)
     assert (found.num_classes, found.classes.tolist()) == (4, [7, 9, 10, 12])
-    assert data.load(path, regression=False).num_classes == 4
 
 
 def test_a_test_file_without_targets_adds_no_class(tmp_path):

@@ -273,8 +273,6 @@ def test_what_has_one_reading_is_read(name, text, expected, tmp_path):
 @pytest.mark.parametrize(
     ("text", "message", "expected"),
     [
-        ('worker,seconds\n0,"1,250"\n0,"2,400"\n', "line 2: '1,250' could be 1.25 or 1250", [[1.25, 2.4]]),
-        ("worker;seconds\n0;1.250\n", "line 2: '1.250' could be 1.25 or 1250", [[1.25]]),
         ("rank,seconds,step_time_ms\n0,7,500\n", "line 1: each of .* 'step_time_ms' is read", [[0.5]]),
         ("worker,seconds,step_time_ms\n0,7,500\n", "line 1: each of .* 'seconds' is read", [[7]]),
     ],
@@ -283,6 +281,13 @@ def test_a_reading_by_convention_is_reported(text, message, expected, tmp_path):
     (tmp_path / "some.csv").write_text(text)
     with pytest.warns(UserWarning, match=message):
         assert times(tmp_path / "some.csv") == expected
+
+
+@pytest.mark.parametrize("text", ['worker,seconds\n0,"1,250"\n0,"2,400"\n', "worker;seconds\n0;1.250\n"])
+def test_an_unusual_sign_that_could_separate_thousands_is_refused(text, tmp_path):
+    (tmp_path / "some.csv").write_text(text)
+    with pytest.raises(ValueError, match=r"line 2: .* could be 1\.25 or 1250"):
+        times(tmp_path / "some.csv")
 
 
 def test_tables_are_recorded_as_the_arrays_that_they_hold(tmp_path):
@@ -309,7 +314,7 @@ def test_a_log_takes_at_most_three_times_its_size(read, heading, line, tmp_path,
     monkeypatch.setattr(text_blocks, "SAMPLE_BYTES", 2**10)
     monkeypatch.setattr(clocks, "NUM_JUDGED", 2**10)
     path = tmp_path / "log.csv"
-    path.write_text("\n".join([heading, *(line.format(10**5 + k, k % 8, 100 + k % 700) for k in range(30_000))]))
+    path.write_text("\n".join([heading, *(line.format(10**5 + k, k % 8, 100 + k * k % 701) for k in range(30_000))]))
     importlib.import_module("pandas")  # its modules are not part of the log
     tracemalloc.start()
     try:

@@ -68,13 +68,11 @@ def test_targets_that_are_not_labels_stay_numbers(tmp_path):
     assert loaded.num_classes == 0
     assert loaded.train_inputs.dtype == loaded.train_targets.dtype == np.float32
     np.savez(tmp_path / "years.npz", x=features, y=np.arange(1990, 2000))
-    with pytest.warns(UserWarning, match="10 classes"):
-        assert data.load(tmp_path / "years.npz").num_classes == 10
+    assert data.load(tmp_path / "years.npz", regression=False).num_classes == 10
     years = data.load(tmp_path / "years.npz", regression=True)
     assert years.num_classes == 0
     assert {*years.train_targets, *years.test_targets} == set(range(1990, 2000))
-    with pytest.warns(UserWarning, match=r"10 classes.*regression=True"):
-        saved(tmp_path / "floats.npz", {"x": features, "y": np.arange(10.0)})
+    assert saved(tmp_path / "floats.npz", {"x": features, "y": np.arange(10.0)}).num_classes == 10
 
 
 @pytest.mark.parametrize(

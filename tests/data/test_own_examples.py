@@ -1,6 +1,5 @@
 """Examples in tables, and the section "Examples" of docs/input.md for each dtype."""
 
-import contextlib
 from types import SimpleNamespace
 
 import numpy as np
@@ -55,6 +54,13 @@ def test_workers_get_the_rows_that_they_own(load, name):
         ("a,y\n1,0\n2,NA\n", "line 3: y = 'NA'"),
         ("a,y\nb,0\n", r"no column.*numbers"),
         ({"x": [[1e39]], "y": [0]}, "not finite in float32"),
+        ("time,y\n1700000000,0\n1700000060,1\n", r"time .*too little"),
+        ("0 1:1700000000\n1 1:1700000060\n", "varies too little"),
+        ({"x": [[1700000000], [1700000060]], "y": [0, 1]}, "x varies"),
+        ({"x": np.ones((1001, 1)), "y": np.arange(1001)}, "regression=False"),
+        ({"x": np.ones((300, 1)), "y": 500 + 7 * (np.arange(300) % 247)}, "247 different.*regression=True"),
+        ("a,y\n" + "".join(f"0.5,{age}\n" for age in [*range(18, 80)] * 4), "regression=True"),
+        ("120 1:0.5\n95 1:0.2\n310 1:0.1\n", "regression=True"),
     ],
 )
 def test_errors_name_their_cause(load, content, message):
@@ -66,12 +72,7 @@ def test_errors_name_their_cause(load, content, message):
     ("content", "message"),
     [
         (",name,a,y\n0,b,1,0\n", r"\['', 'name'\] are left out"),
-        ("a,y\n1,cat\n2,Cat\n", "look alike"),
-        ("time,y\n1700000000,0\n1700000060,1\n", r"time .*too little"),
-        ("0 1:1700000000\n1 1:1700000060\n", "varies too little"),
-        ({"x": [[1700000000], [1700000060]], "y": [0, 1]}, "x varies"),
         ({"x": [[1]], "y": [0], "x_test": [[1]], "y_test": [0]}, r"x_test, y_test left out.* 5"),
-        ({"x": np.ones((1001, 1)), "y": np.arange(1001)}, "used as quantities"),
     ],
 )
 def test_nothing_is_dropped_or_changed_in_silence(load, content, message):
@@ -82,11 +83,21 @@ def test_nothing_is_dropped_or_changed_in_silence(load, content, message):
 @pytest.mark.parametrize("dtype", ["i1", "u1", ">i2", "u4", "i8", "u8", "f2", "f4", ">f8"])
 @pytest.mark.parametrize("values", [[3, 9], [0, 1, 2], [20, 35, 70]])
 def test_every_dtype_follows_the_page(load, dtype, values):
-    is_plain = len(values) == 2 or (values[0] == 0 and "f" not in dtype)
-    with contextlib.nullcontext() if is_plain else pytest.warns(UserWarning, match="used as 3 classes"):
-        dataset = load({"x": np.array(values, dtype)[:, None], "y": np.array(values, dtype)})
+    values = values * 2
+    dataset = load({"x": np.array(values, dtype)[:, None], "y": np.array(values, dtype)})
     assert dataset.train_inputs.dtype == ("u1" if dtype == "u1" else "f4")
     assert dataset.train_inputs[:, 0].tolist() == dataset.classes[dataset.train_targets].tolist() == values
+
+
+@pytest.mark.parametrize(
+    ("targets", "num_classes"), [([*range(1, 101)] * 2, 100), ([3, 5, 9] * 2, 3), (range(0, 3003, 3), 0)]
+)
+def test_whole_targets_that_are_clear_need_no_argument(load, targets, num_classes):
+    assert load({"x": np.ones((len(targets), 1)), "y": np.array(targets)}).num_classes == num_classes
+
+
+def test_a_constant_with_rounding_errors_is_not_said_to_vary(load):
+    assert load({"x": [[0.1 + 0.2], [0.3]], "y": [0, 1]}).train_inputs.shape == (2, 1)
 
 
 def test_a_sampler_inside_a_batch_sampler_learns_each_epoch_once():

@@ -67,10 +67,41 @@ def test_a_heading_tells_an_id_from_a_quantity_and_rare_categories_share_a_featu
     assert dataset.train_inputs.shape == (320, 1 + 50)
 
 
-def test_categories_that_look_alike_get_a_warning_only_within_a_column(load):
-    load("a,b,y\nYes,yes,0\nNo,no,1\n", prepare=True)
-    with pytest.warns(UserWarning, match="'Yes' and 'yes' look alike"):
-        load("a,y\nYes,0\nyes,1\n", prepare=True)
+def test_targets_and_owners_that_look_alike_are_refused(load):
+    for text in ("a,y\n1,Yes\n2,yes\n", "a,client,y\n1,North,0\n2,north.,1\n"):
+        with pytest.raises(ValueError, match="look alike"):
+            load(text)
+    assert load("a,y\n1,A\n2,a\n").num_classes == 2
+    assert load("a,client,y\n1,Yes,yes\n2,No,no\n").num_classes == 2
+
+
+def column(heading, cells):
+    return f"{heading},b,y\n" + "".join(f"{cell},{j % 3},{j % 2}\n" for j, cell in enumerate(cells))
+
+
+LEVELS = [f"{1.5 * j}" for j in range(100)]
+
+
+@pytest.mark.parametrize(
+    ("cells", "line"),
+    [
+        ([*LEVELS, "<0.1"], 102),
+        ([*LEVELS, *["trace"] * 20], 102),
+        ([*LEVELS, *["<0.1"] * 80], 102),
+        ([f"${level}" for level in LEVELS], 2),
+        ([f"{level} kg" for level in LEVELS], 2),
+        ([f"{j % 30}%" for j in range(100)], 2),
+    ],
+)
+def test_quantities_with_text_are_neither_filled_nor_dropped(load, cells, line):
+    with pytest.raises(ValueError, match=rf"line {line}: level = .*--drop"):
+        load(column("level", cells), prepare=True)
+    assert load(column("level", cells), prepare=True, drop=["level"]).train_inputs.shape[1] == 1
+
+
+@pytest.mark.parametrize("values", [["0", "1", "2", "3+"], ["1st", "2nd", "3rd", "crew"], ["4", "5", "6", "more"]])
+def test_a_few_values_of_numbers_and_text_are_categories(load, values):
+    assert load(column("kind", values * 10), prepare=True).train_inputs.shape[1] == 4 + 1
 
 
 def test_drop_leaves_out_any_column(load):
@@ -89,11 +120,24 @@ def test_refusals_name_the_way_forward(load, text):
         load(text)
 
 
+@pytest.mark.parametrize("heading", ["PassengerId", "No.", "S.No", "row"])
 @pytest.mark.parametrize("numbers", [range(8), range(892, 900), [3, 1, 2, 5, 4, 6], [1, 2, 3, 5, 6, 7, 9]])
-def test_a_column_that_counts_the_lines_stays_with_a_warning(load, numbers):
-    with pytest.warns(UserWarning, match=r"'Specimen' counts.*--drop"):
-        dataset = load("Specimen,y\n" + "".join(f"{j},{j % 2}\n" for j in numbers), with_test=False)
-    assert dataset.train_inputs[:, 0].tolist() == list(numbers)
+def test_a_column_that_is_named_as_row_numbers_is_refused(load, heading, numbers):
+    with pytest.raises(ValueError, match=rf"'{heading}' counts.*--drop"):
+        load(column(heading, numbers))
+
+
+@pytest.mark.parametrize("prepare", [False, True])
+def test_years_are_a_feature(load, prepare):
+    assert load(column("year", range(1990, 2020)), prepare=prepare).train_inputs.shape[1] == 2
+
+
+def test_the_line_numbers_of_a_sorted_table_are_no_feature(load):
+    lines = [f"{j},{j % 3},{j // 20}" for j in range(40)]
+    with pytest.raises(ValueError, match="'Specimen' counts"):
+        load("\n".join(["Specimen,b,y", *lines]))
+    assert load("\n".join(["Specimen,b,y", *lines]), prepare=True).train_inputs.shape[1] == 1
+    assert load("\n".join(["Specimen,b,y", *lines[::2], *lines[1::2]])).train_inputs.shape[1] == 2
 
 
 def test_the_warning_names_all_columns_that_are_left_out_and_the_target(load):
@@ -102,17 +146,21 @@ def test_the_warning_names_all_columns_that_are_left_out_and_the_target(load):
         load(f"{','.join(names)},a,y\n{'no,' * 12}1,0\n")
 
 
-def test_a_missing_name_that_becomes_a_class_gets_a_warning(load):
-    with pytest.warns(UserWarning, match="missing in 1 line"):
-        assert load("a,y\n1,cat\n2,NA\n").num_classes == 2
+def test_a_missing_name_is_no_class(load):
+    with pytest.raises(ValueError, match=r"missing in 1 line.*--prepare"):
+        load("a,y\n1,cat\n2,NA\n")
+    assert load("a,y\n1,severe\n2,none\n3,unknown\n").num_classes == 3
 
 
-def test_a_first_line_that_looks_like_an_example_gets_a_warning(load):
-    with pytest.warns(UserWarning, match=r"an example.*column 3, 'y'"):
-        load("5.1,3.5,y\n4.9,3.0,n\n")
-    with pytest.warns(UserWarning, match="like an example"):
-        load("p,x,s\ne,x,f\ne,b,s\n", target="p", prepare=True)
+def test_a_first_line_that_looks_like_an_example_is_refused(load):
+    with pytest.raises(ValueError, match=r"an example.*column 3, 'y'"):
+        load("5.1,3.5,y\n4.9,3.0,n\n4.7,3.2,y\n")
+    with pytest.raises(ValueError, match="like an example"):
+        load("p,x,s\ne,x,f\np,b,f\ne,b,s\n" * 100, target="p", prepare=True)
+    with pytest.raises(ValueError, match="like an example"):
+        load("5.1,3.5,setosa\n4.9,3.0,setosa\n7.0,3.2,versicolor\n", target="setosa")
     assert load("0,1,2\n4.9,3.0,1\n", target="2").target_name == "2"
+    assert load("400,450,500,label\n0.1,0.3,0.2,oak\n").train_inputs.shape == (1, 3)  # wavelengths
 
 
 @pytest.mark.filterwarnings("ignore:.*left out")

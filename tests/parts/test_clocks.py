@@ -262,8 +262,9 @@ def log_of(rows):
         ([[9000, 800, 120, 121, 119, 120], [9100, 820, 180, 181, 179, 180]], r"first step.*worker 0 .* 9 s"),
         ([[120, 121, 119, 120, 122, 120], [180, 181, 179, 180, 182, 180]], None),
         ([[25], [25]], None),
+        ([[120, 121, 123], [180, 181, 184]], None),
     ],
-    ids=["synchronised", "compilation", "different speeds", "few steps"],
+    ids=["synchronised", "compilation", "different speeds", "few steps", "rising by chance"],
 )
 def test_a_log_that_is_not_of_gradients_alone_is_doubted(rows, message, tmp_path):
     path = tmp_path / "times.csv"
