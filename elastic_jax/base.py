@@ -626,7 +626,9 @@ def bind(
     Raises:
         TypeError: none of the functions takes one of the hyper-parameters in `given`.
     """
-    available = {"oracle": check_oracle(oracle), "num_workers": num_workers, **given}
+    checked: Any = check_oracle(oracle)
+    checked.num_workers = num_workers
+    available = {"oracle": checked, "num_workers": num_workers, **given}
     accepted_names = [
         [name for name in inspect.signature(function).parameters if name in available] for function in functions
     ]
@@ -671,7 +673,7 @@ def check_oracle(oracle: Any) -> Oracle:
             does not return float[k] losses and gradients shaped like the views.
     """
     function = arguments.function("oracle", oracle, "(keys, views, data, workers) -> (losses, grads)")
-    return partial(_checked, oracle=function)
+    return _CheckedOracle(_checked, oracle=function)
 
 
 def hyper_parameters(algorithm: Algorithm) -> dict[str, Any]:
@@ -710,6 +712,19 @@ def oracle_of(algorithm: Algorithm) -> Oracle | None:
 def unchecked(oracle: Oracle | None) -> Oracle | None:
     """Undo `check_oracle`. An oracle that it has not wrapped is returned unchanged."""
     return oracle.keywords["oracle"] if isinstance(oracle, partial) and oracle.func is _checked else oracle
+
+
+class _CheckedOracle(partial[tuple[Array, PyTree]]):
+    """`_checked` with its oracle. It also refuses data for another number of workers, which would be read as NaN."""
+
+    num_workers: int | None = None
+
+    def __call__(self, /, *args: Any, **keywords: Any) -> tuple[Array, PyTree]:
+        from elastic_jax import oracles  # it imports this module
+
+        if self.num_workers is not None and replaced_oracle.value is None:
+            oracles.check_data(self.keywords["oracle"], args[2], self.num_workers)
+        return super().__call__(*args, **keywords)
 
 
 def _checked(keys: Array, views: PyTree, data: PyTree, workers: Array, /, *, oracle: Oracle) -> tuple[Array, PyTree]:

@@ -17,7 +17,6 @@ import inspect
 import operator
 import re
 import typing
-import warnings
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any
@@ -120,12 +119,13 @@ def assignments(texts: Iterable[str], *, flag: str, of: Sequence[Callable[..., A
             decide what texts such as "no" and "1e3" mean.
     """
     bound = {}
+    written: dict[str, str] = {}
     for text in texts:
         name, value = typed.split(text)
         if value is None or not name.isidentifier():
             raise ValueError(f"{flag} {text!r} cannot be read; it must be NAME=VALUE, e.g. period=8")
-        if name in bound:
-            warnings.warn(f"{flag} has {name} twice, and only the last value counts", stacklevel=1)
+        if written.setdefault(name, value) != value:
+            raise ValueError(f"{flag} has {name} twice, as {written[name]!r} and as {value!r}; give one of them")
         bound[name] = _parse_typed_value(
             name, value, [kind for function in of for kind in typed.argument_types(function, name)]
         )
@@ -151,7 +151,7 @@ def _parse_typed_value(name: str, text: str, kinds: Sequence[Any]) -> Any:
     if text.lower() in ("true", "false"):
         return typed.read(text, bool)
     if isinstance(value, str) and set(kinds) - {type(None)} == {bool}:
-        warnings.warn(f"{name} = {value!r} is a text, which counts as true; write true or false", stacklevel=1)
+        raise ValueError(f"{name} = {value!r} cannot be read; it must be true or false")
     return value
 
 

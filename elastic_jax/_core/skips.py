@@ -83,11 +83,13 @@ def guard(init: Any, step: Any, global_params: Callable[[PyTree], PyTree], name:
         init: the method's bound `init`.
         step: its bound `step`.
         global_params: its bound `global_params`.
-        name: the method's name, for warnings.
+        name: the method's name, for messages.
+
+    Raises:
+        ValueError: the optimiser zeroes NaNs, but the state would keep them.
 
     Warns:
-        UserWarning: an optimiser removes values that are not finite, but the guard
-            cannot keep them out of the state.
+        UserWarning: only an outer optimiser skips what is not finite.
     """
     keywords = getattr(step, "keywords", {})
     states = {
@@ -100,7 +102,7 @@ def guard(init: Any, step: Any, global_params: Callable[[PyTree], PyTree], name:
 
     trial_state = states.pop("optimizer")
     if _zeroes_nans(trial_state) and _keeps_gradients_of_matrix(init, step):
-        warnings.warn(_KEEPS_NANS.format(name), stacklevel=4)
+        raise ValueError(_KEEPS_NANS.format(name))
     if trial_state is not None and not can_skip(trial_state):
         for argument in (argument for argument, other in states.items() if can_skip(other)):
             warnings.warn(_SKIPS_TOO_LATE.format(f"the {argument} of {name}"), stacklevel=4)
@@ -110,7 +112,7 @@ def guard(init: Any, step: Any, global_params: Callable[[PyTree], PyTree], name:
     def guarded(key: Array, state: PyTree, data: PyTree, **keywords: Any) -> tuple[PyTree, Any]:
         bound = partial(step.func, **keywords)
         if trial_state is None and _zeroes_nans(state) and _keeps_gradients(bound, key, state, data):
-            warnings.warn(_KEEPS_NANS.format(name), stacklevel=1)
+            raise ValueError(_KEEPS_NANS.format(name))
         return _step_or_skip(bound, global_params, key, state, data)
 
     guarded.__qualname__ = getattr(step.func, "__qualname__", type(step.func).__qualname__)  # run folders record it

@@ -1,6 +1,5 @@
-"""Warn of an array that stands twice in the parameters, as tied weights do in PyTorch."""
+"""Refuse an array that stands twice in the parameters, as tied weights do in PyTorch."""
 
-import warnings
 from collections import defaultdict
 from collections.abc import Hashable
 from typing import Any
@@ -11,8 +10,8 @@ import numpy as np
 from elastic_jax._engine.jax_internals import Tracer
 
 
-def warn_if_tied(params: Any, *, stacklevel: int) -> None:
-    """Warn of the first array that is in the tree `params` more than once.
+def refuse_tied(params: Any) -> None:
+    """Raise a `ValueError` if an array is in the tree `params` more than once.
 
     An array whose entries are all equal does not count, since biases often start from
     the same zeros.
@@ -25,14 +24,11 @@ def warn_if_tied(params: Any, *, stacklevel: int) -> None:
     for (name, leaf), *others in places.values():
         if others and leaf.min() < leaf.max():
             names = [other for other, _ in others[:3]]
-            warnings.warn(
-                f"{name} is the same array as {' and '.join(names)}, but each is trained and sent separately, so they "
-                "come apart. For tied weights, keep one in the parameters and use it twice in the loss; otherwise "
-                "pass a copy",
-                UserWarning,
-                stacklevel=stacklevel + 1,
+            raise ValueError(
+                f"{name} is the same array as {' and '.join(names)}, but each would be trained and sent separately, so "
+                "they would come apart. For tied weights, keep one in the parameters and use it twice in the loss; "
+                "otherwise pass a copy"
             )
-            return
 
 
 def _identity(leaf: Any) -> Hashable:

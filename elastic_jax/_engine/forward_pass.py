@@ -7,14 +7,13 @@ nothing about the network. The program, however, has the order of the forward pa
 import functools
 import operator
 import re
-import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 
-from elastic_jax._core import pytrees
+from elastic_jax._core import faults, pytrees
 from elastic_jax._core.tracing import call_alone
 from elastic_jax._engine import dataflow, jaxprs, switch
 from elastic_jax._engine.jax_internals import Jaxpr, JaxprEqn
@@ -159,14 +158,14 @@ def normalises_by_batch(traced: Pass) -> bool:
     )
 
 
-def check_state(traced: Pass, params: Params, batch: PyTree, *, stacklevel: int) -> None:
+def check_state(traced: Pass, params: Params, batch: PyTree, allowed: Collection[str]) -> None:
     """Check that the loss does not rely on state that changes from call to call.
 
     Such state does not work, because the loss is a pure function.
 
     Raises:
-        ValueError: dropout has a fixed key, or the parameters hold running statistics
-            that the loss ignores.
+        ValueError: the loss draws from a fixed key, or the parameters hold running
+            statistics or other state, and that is not among the `allowed` faults.
     """
     operations = traced.operations()
     variables = _paths_and_variable_classes(params)
@@ -184,20 +183,19 @@ def check_state(traced: Pass, params: Params, batch: PyTree, *, stacklevel: int)
             f"parameters. {STATISTICS}"
         )
     if read:
-        warnings.warn(
+        description = (
             f"{statistics[min(read)]} is a running statistic, but is treated as a parameter: it is never estimated "
             "from the data, and gradients and weight decay change it. For fixed statistics, let the loss read them "
-            f"from outside. {STATISTICS}",
-            UserWarning,
-            stacklevel=stacklevel + 1,
+            f"from outside. {STATISTICS}"
         )
+        faults.refuse("trained_state", description, allowed)
 
     if constants := [path for path, kinds in variables if kinds and not kinds & {"Param", "BatchStat"}]:
-        warnings.warn(
-            f"{constants[0]} is not an nnx.Param, but is trained like one. To keep it fixed, use graph, params, rest = "
-            "nnx.split(model, nnx.Param, ...), and nnx.merge(graph, params, rest) in the loss",
-            stacklevel=stacklevel + 1,
+        description = (
+            f"{constants[0]} is not an nnx.Param, but would be trained like one. To keep it fixed, use graph, params, "
+            "rest = nnx.split(model, nnx.Param, ...), and nnx.merge(graph, params, rest) in the loss"
         )
+        faults.refuse("trained_state", description, allowed)
 
     batch_sizes = {leaf.shape[:1] for leaf in jax.tree.leaves(batch)} - {(), (1,)}
     # draws that depend on neither the batch nor the key, which come after the parameters
@@ -207,13 +205,11 @@ def check_state(traced: Pass, params: Params, batch: PyTree, *, stacklevel: int)
         if not operation.sources >> traced.num_leaves and _is_random_draw(operation.equation)
     ]
     if any(map(_is_dropout, fixed_draws)):
-        raise ValueError(f"the loss has dropout with a fixed key, so every step would have the same mask. {DROPOUT}")
+        description = "the loss has dropout with a fixed key, so every step would have the same mask"
+        faults.refuse("fixed_noise", f"{description}. {DROPOUT}", allowed)
     if any(_result_shape(equation)[:1] in batch_sizes for equation in fixed_draws) or _has_fixed_mask(traced):
-        warnings.warn(
-            f"the loss draws random numbers for its examples from a fixed key, the same in every step. {DROPOUT}",
-            UserWarning,
-            stacklevel=stacklevel + 1,
-        )
+        description = "the loss draws random numbers for its examples from a fixed key, the same in every step"
+        faults.refuse("fixed_noise", f"{description}. {DROPOUT}", allowed)
 
 
 def _has_fixed_mask(traced: Pass) -> bool:

@@ -63,9 +63,15 @@ def as_path_function(name: str, value: Any) -> Callable[[str], int]:
 def _number_of_part(path: str, *, name: str, parts: Mapping[str, int]) -> int:
     """Return the number of the first key of `parts` that occurs in the path."""
     for part, number in parts.items():
-        if part in path:
+        if _occurs(part, path):
             return number
     raise ValueError(f"{name} = {parts!r} does not match the path {path!r}; add '' for all other leaves")
+
+
+def _occurs(part: str, path: str) -> bool:
+    """Return whether a text is in a path with its numbers whole: "layer_1" is not in "layer_10"."""
+    before, after = (r"(?<!\d)" * part[:1].isdigit(), r"(?!\d)" * part[-1:].isdigit())
+    return bool(re.search(before + re.escape(part) + after, path))
 
 
 def values(name: str, function: Callable[[str], Any], paths: list[str]) -> list[Any]:
@@ -77,21 +83,10 @@ def values(name: str, function: Callable[[str], Any], paths: list[str]) -> list[
     if paths != [""] and isinstance(function, partial) and function.func is _number_of_part:
         parts = function.keywords["parts"]
         for part in parts:
-            if not any(part in path for path in paths):
+            if not any(_occurs(part, path) for path in paths):
                 raise ValueError(
                     f"{name} = {parts!r}: {part!r} is not in any path; paths are {paths[0]!r} to {paths[-1]!r}"
                 )
-
-        for path in paths:
-            part = next((part for part in parts if part in path), "")
-            if part[-1:].isdigit() and not re.search(rf"{re.escape(part)}(?!\d)", path):
-                warnings.warn(
-                    f"{name} = {parts!r}: {part!r} also counts for {path!r}, since it is a part of that path; to "
-                    f"mean only this number, write {part + '/'!r}",
-                    UserWarning,
-                    stacklevel=1,
-                )
-                break
     return [function(path) for path in paths]
 
 

@@ -30,6 +30,7 @@ import elastic_jax
 from elastic_jax._core import huge_pages
 from elastic_jax._io import files, texts
 from elastic_jax.cli import _help
+from elastic_jax.cli._repeated import merge_lists
 from elastic_jax.cli.bench import Bench
 from elastic_jax.cli.check import Check, New
 from elastic_jax.cli.compare import Compare, Plot
@@ -84,7 +85,7 @@ def main(argv: Sequence[str] | None = None) -> None:
     """Run one command and exit.
 
     The exit status is 0 on success, 1 if a check failed, 2 for bad input (with one line
-    on stderr), and 130 after an interruption.
+    on stderr), 3 if `check` cannot decide, and 130 after an interruption.
     """
     argv = sys.argv[1:] if argv is None else argv
     if isinstance(sys.stdout, io.TextIOWrapper):  # a pipe on Windows cannot encode all letters
@@ -97,6 +98,8 @@ def main(argv: Sequence[str] | None = None) -> None:
     if escaped != tuple(argv):
         _parse(escaped)  # the parser's errors would repeat control characters as they are
     command = _parse(argv).command
+    if (merged := merge_lists(command, argv)) != [*argv]:
+        command = _parse(merged).command
     from elastic_jax._core import compilation_cache  # imported late, so that --help stays fast
 
     warnings.formatwarning = _format_warning
@@ -110,7 +113,6 @@ def main(argv: Sequence[str] | None = None) -> None:
     atexit.register(gc.freeze)  # otherwise Python spends time at exit looking for cycles in JAX's objects
     try:
         _refuse_addresses(command, argv)
-        _warn_if_repeated(command, argv)
         _refuse_large(command)
         for flag in ("json", "html", "markdown"):
             if (file := getattr(command, flag, None)) is not None:
@@ -193,13 +195,6 @@ def _refuse_addresses(command: Any, argv: Sequence[str]) -> None:
                 continue
             elif isinstance(value, str) and field.name not in _NOT_PATHS:
                 files.check_local(name, value)
-
-
-def _warn_if_repeated(command: Any, argv: Sequence[str]) -> None:
-    """Warn if a list is repeated, since the parser keeps only its last values."""
-    for flag in ("--set", "--runs", "--period") if isinstance(command, Plan) else ("--set", "--problem-set", "--drop"):
-        if sum(word.partition("=")[0] == flag for word in argv) > 1:
-            warnings.warn(f"{flag} is given twice, and only the last one counts", UserWarning, stacklevel=1)
 
 
 def _warn_of_two_plugins() -> None:

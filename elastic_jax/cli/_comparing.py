@@ -45,7 +45,8 @@ def compare(
 ) -> dict[str, Any]:
     """Print and write the table, and draw the curves; return {metric, runs, figures, tables}.
 
-    A goal whose metric is "" is one of the first metric. `only` names the columns of the files.
+    A goal whose metric is "" is one of the first metric, and one that ends in "<" or ">" names its direction.
+    `only` names the columns of the files.
     """
     with counting_seconds("reading measurements"):
         runs = comparisons.read(folders)
@@ -57,7 +58,10 @@ def compare(
         is_sampled = metric is None and _runs.has_samples(runs)
         if is_sampled and SAMPLED not in metrics:
             metrics.append(SAMPLED)
-        reach = [(name or metrics[-1 if is_sampled else 0], value) for name, value in goals]
+        reach: list[tuple[str, float] | tuple[str, str, float]] = []
+        for text, value in goals:
+            name = text.rstrip("<>") or metrics[-1 if is_sampled else 0]
+            reach.append((name, f"{text[-1]}=", value) if text.endswith(("<", ">")) else (name, value))
         rows = comparisons.compare(runs, metrics, after=after, reach=reach)
         convergence_metrics = _runs.convergence_metrics(runs) if metric is None else []
 

@@ -2,6 +2,7 @@
 
 import ast
 import inspect
+import math
 import re
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
@@ -50,6 +51,16 @@ def split_off_study(
     if grid:
         labelled_values(grid)  # refuses repeated values, and too many
     return grid, tuple(remaining)
+
+
+def check_num_points(methods: Iterable[run.Method], num_problems: int) -> None:
+    """Refuse a study whose grids, one for each problem and method, have too many points together."""
+    num_points = sum(math.prod(map(len, method.over.values())) for method in methods)
+    if num_points * num_problems > limits.MOST_POINTS:
+        raise ValueError(
+            f"--over has {num_points} points for each of {num_problems} problems or numbers of workers; a sweep can "
+            f"have at most {limits.MOST_POINTS} points"
+        )
 
 
 class Variant(NamedTuple):

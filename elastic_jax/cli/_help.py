@@ -48,6 +48,7 @@ GROUPS = {
     "files and figures": (
         "run_dir",
         "checkpoint_every",
+        "on_change",
         "root",
         "regression",
         "figure",

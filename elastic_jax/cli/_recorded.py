@@ -29,8 +29,11 @@ from proofs_check.recorded import own_statement, shown
 if TYPE_CHECKING:
     from proofs_check import record
 
+UNDECIDED = 3
+"""The exit status of a run that neither passes nor fails."""
 
-def check(file: str, statements: Sequence[str], html: Path | None, *, is_strict: bool) -> tuple[dict[str, Any], int]:
+
+def check(file: str, statements: Sequence[str], html: Path | None) -> tuple[dict[str, Any], int]:
     """Check the statements that the arrays of a run can test.
 
     Return plain data and the exit status.
@@ -71,13 +74,11 @@ def check(file: str, statements: Sequence[str], html: Path | None, *, is_strict:
         )
     console.print(verdict, highlight=False, soft_wrap=True, style="bold")
     data = report.as_data(outcomes, seconds=seconds) | shown.noise_as_data(noise, bounds) | {"warnings": warnings}
-    status = report.exit_status(checks, is_one_variant=True) or int(is_strict and verdict.startswith("Undecided"))
+    status = report.exit_status(checks, is_one_variant=True) or UNDECIDED * verdict.startswith("Undecided")
     return data | {"consistency_constant": None if measured is None else measured._asdict()}, status
 
 
-def check_job(
-    file: str, name: str, settings: Sequence[str], html: Path | None, *, is_strict: bool
-) -> tuple[dict[str, Any], int]:
+def check_job(file: str, name: str, settings: Sequence[str], html: Path | None) -> tuple[dict[str, Any], int]:
     """Compare a recorded job with the method of this name; return plain data and the exit status."""
     build = algorithms.variant(name).build
     bound = by_name.assignments(settings, flag="--set", of=[build])
@@ -104,7 +105,7 @@ def check_job(
     console.print(Text(texts.visible(str(finding))), soft_wrap=True)
     if html is not None:
         finding.write_page(html)
-    return finding.as_data(), int(finding.verdict == "differs" or (is_strict and finding.verdict == "undecided"))
+    return finding.as_data(), {"agrees": 0, "differs": 1, "undecided": UNDECIDED}[finding.verdict]
 
 
 def describe_job(file: str, html: Path | None) -> tuple[dict[str, Any], int]:

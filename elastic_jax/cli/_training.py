@@ -86,7 +86,7 @@ def prepare(
     rarely = _intervals.choose_for_objective(*planned)
     sample_every = None if needs_whole_objective else _final_pass.choose_interval(*planned, rarely)
     measured = _usual.metrics_of_run(
-        algorithm, params, problem, interval.every, None if sample_every else rarely, times, measure
+        algorithm, params, problem, interval, None if sample_every else rarely, times, measure, run_dir
     )
     if sample_every:
         intensity = _final_pass.flops_per_parameter(problem, params)

@@ -34,7 +34,8 @@ class Check:
 
     A law is a property that every variant must have, such as "no update is lost". The
     last line of the output is the verdict, and says what was not checked. Exits with 1
-    if a law is broken, a statement is violated, or a run differs from --algorithm.
+    if a law is broken, a statement is violated, or a run differs from --algorithm,
+    and with 3 if the verdict on a run is "Undecided".
 
     For a folder from `Recorder(...).watch(model, optimizer)`, it says what the workers
     exchange, and exits with 0.
@@ -81,8 +82,6 @@ class Check:
 
     Neither may add work on whole sets of parameters to a step.
     """
-    strict: bool = False
-    """For a run: also exit with 1 if the verdict is "Undecided"."""
 
     def execute(self) -> tuple[dict[str, Any], int]:
         """Print a table; return the results as plain data, and the exit status."""
@@ -102,12 +101,10 @@ class Check:
             from elastic_jax.cli import _recorded
 
             if self.algorithm is not None:
-                return _recorded.check_job(self.what, self.algorithm, self.set, self.html, is_strict=self.strict)
+                return _recorded.check_job(self.what, self.algorithm, self.set, self.html)
             if is_of_recorder:
                 return _recorded.describe_job(self.what, self.html)
-            return _recorded.check(self.what, self.statement, self.html, is_strict=self.strict)
-        if self.strict:
-            raise ValueError(f"--strict is for recorded runs, but {self.what} is not one")
+            return _recorded.check(self.what, self.statement, self.html)
         if self.statement:
             raise ValueError(
                 f"--statement is for recorded runs; elastic-jax prove {self.statement[0]} checks the statement"

@@ -295,7 +295,7 @@ def quit_with(status: int) -> NoReturn:
 
 MAY_CHANGE = (
     *("json", "num_steps", "run_dir", "checkpoint_every", "root", "widen", "final_seeds", "dry_run", "accelerator"),
-    *("no_engine", "details", "all_entries", "log", "style", "font", "x", "seed_strategy"),
+    *("no_engine", "details", "all_entries", "log", "style", "font", "x", "seed_strategy", "on_change"),
     *NAMES,
 )
 
@@ -396,6 +396,8 @@ class Flags:
     """
     checkpoint_every: int | None = None
     """Save a checkpoint every so many steps; default: only at the end or when interrupted."""
+    on_change: Literal["raise", "continue"] = field(default="raise", kw_only=True)
+    """What to do if your loss or variant has changed since the run began."""
 
     def __post_init__(self) -> None:
         # a run is recorded, and its folder is named, in the same way for "DiLoCo" and "diloco"

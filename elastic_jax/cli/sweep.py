@@ -19,7 +19,17 @@ from elastic_jax.cli.train import Train
 if TYPE_CHECKING:
     from elastic_jax.cli._sweeps import Job
 
-_PASSED_ON = ("num_steps", "widen", "seed", "final_seeds", "own_starts", "seed_strategy", "measure", "checkpoint_every")
+_PASSED_ON = (
+    "num_steps",
+    "widen",
+    "seed",
+    "final_seeds",
+    "own_starts",
+    "seed_strategy",
+    "measure",
+    "checkpoint_every",
+    "on_change",
+)
 """Flags that are arguments of `run.tune` as they are."""
 
 
@@ -141,6 +151,8 @@ class Sweep(Look, Engine, DryRun, Devices, Flags):
         self._check()
         run_dir = self._folder(studied)
         settings = [dict(zip(studied, texts, strict=True)) for texts in itertools.product(*studied.values())]
+        if studied:
+            _grids.check_num_points(self._job(settings[0], over).methods.values(), len(settings))
         jobs = {_studies.folder_of(run_dir, setting): self._job(setting, over) for setting in settings}
         if self.dry_run:
             return _sweeps.plan(jobs, self.accelerator)

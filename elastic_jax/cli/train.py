@@ -69,7 +69,8 @@ class Train(Engine, DryRun, Distributed, Flags):
 
     The others are critical_batch_size, consistency_constant, consensus_distance_sq,
     grad_second_moment, distance_in_updates and test_accuracy. The last adds a curve;
-    the final test accuracy is always stored.
+    the final test accuracy is always stored. Without --measure-every, the metrics that
+    need a pass over the data are measured every 100 steps.
     """
     json: OptionalFile = None
     """Write {config, metrics, final, run_dir, layout, proofs} to this file;
@@ -143,6 +144,7 @@ class Train(Engine, DryRun, Distributed, Flags):
             seeds=None if self.num_seeds == 1 else self.num_seeds,
             seed_strategy=self.seed_strategy,
             checkpoint_every=self.checkpoint_every,
+            on_change=self.on_change,
             config=self.config() | requested,
             config_defaults=self.defaults(),
         )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from types import MappingProxyType
-from typing import NamedTuple
+from typing import Any, NamedTuple, cast
 
 import numpy as np
 
@@ -85,7 +85,7 @@ def compare(
     metric: str | Sequence[str] | None = None,
     *,
     after: Sequence[tuple[str, float]] = (),
-    reach: Sequence[tuple[str, float]] = (),
+    reach: Sequence[tuple[str, float] | tuple[str, str, float]] = (),
 ) -> list[Row]:
     """Compare the settings and results of runs, and return one row for each run.
 
@@ -99,17 +99,18 @@ def compare(
             is > 0.
         reach: goals as pairs (metric, value), such as ("loss", 0.5). The runs are also
             compared by what they spent until the metric's mean over seeds reached that
-            value. Losses have to fall to the goal. Other metrics have to rise to it if
-            they rise in most runs.
+            value. Losses, errors and distances have to fall to the goal, and accuracies
+            to rise. For another metric, say which: ("reward", ">=", 10) or
+            ("regret", "<=", 0.1).
     """
     metrics = _runs.shared_metrics(runs, metric)
     for cost, amount in after:
         arguments.one_of("cost in `after`", cost, AXES)
         arguments.positive_real(f"{cost} in `after`", amount)
-    goals = {
-        (name, arguments.real(f"{name} in `reach`", value)): _runs.is_increasing(runs, _runs.shared_metric(runs, name))
-        for name, value in reach
-    }
+    goals = {}
+    for name, *sign, value in cast(Sequence[Any], reach):
+        goal = name, arguments.real(f"{name} in `reach`", value)
+        goals[goal] = _runs.has_to_rise(_runs.shared_metric(runs, name), sign[0] if sign else None)
 
     settings = _settings.of_runs({name: run.config for name, run in runs.items()})
     names = dict.fromkeys(key for run_settings in settings.values() for key in run_settings)

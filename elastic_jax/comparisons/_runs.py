@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 import warnings
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -24,6 +25,12 @@ TOTALS = {"total_gradients": "gradients", "total_bits": "Mbit sent", "total_seco
 UNITS = {"total_bits": 1e6}
 GAP = "suboptimality"
 """The metric f - f*, which `with_gap` adds."""
+_PART = r"(.*\.)?((test|val|validation|train|sampled|weighted|top_?\d+)_)*"
+_RISING = re.compile(rf"{_PART}(accuracy|bleu)|total_\w+")
+_FALLING = re.compile(
+    rf"{_PART}(loss|objective|(squared_)?error|perplexity|grad_norm_sq|(consistency|consensus)_distance_sq\w*)"
+)
+"""Names of the metrics whose direction is known."""
 
 
 class Cost(NamedTuple):
@@ -325,12 +332,14 @@ def rough_crossing(run: StoredRun, metric: str, goal: float, *, rises: bool) -> 
     return between and (int(between[0]), int(between[1]))
 
 
-def is_increasing(runs: Mapping[str, StoredRun], metric: str) -> bool:
-    """Return whether a metric grows in most runs, as an accuracy does.
-
-    A loss never counts as increasing.
-    """
-    if metric in ("loss", "objective", SAMPLED, weighting.METRIC):
-        return False
-    changes = [np.diff(metric_curve(run, metric)[1].mean(axis=0)[[0, -1]])[0] for run in runs.values()]
-    return bool(np.sum(np.sign(np.nan_to_num(changes))) > 0)
+def has_to_rise(metric: str, sign: str | None) -> bool:
+    """Return whether a metric reaches a goal from below; `sign` is ">=", "<=", or None to go by its name."""
+    if sign is not None:
+        return arguments.one_of(f"sign of {metric} in `reach`", sign, (">=", "<=")) == ">="
+    rises, falls = (bool(names.fullmatch(metric)) for names in (_RISING, _FALLING))
+    if not (rises or falls or metric == GAP):
+        raise ValueError(
+            f"it is not known whether {metric!r} has to rise or to fall to its goal; write --reach '{metric}>=VALUE' "
+            f"or '{metric}<=VALUE', and in Python ({metric!r}, '>=', value) or ({metric!r}, '<=', value)"
+        )
+    return rises

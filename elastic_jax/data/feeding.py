@@ -6,6 +6,7 @@ of the batch to worker i.
 
 from __future__ import annotations
 
+import copy
 import itertools
 import math
 from collections.abc import Iterator, Mapping
@@ -276,6 +277,7 @@ class Batches(Iterator[PyTree]):
         self._batch_size = batch_size
         self._seed = seed
         self._next = start
+        self._stream = 1
         self._order = np.concatenate(parts)
         self._sizes = np.array([len(part) for part in parts])[:, None]
         self._firsts = np.cumsum(self._sizes)[:, None] - self._sizes
@@ -284,6 +286,15 @@ class Batches(Iterator[PyTree]):
         drawn = self._draw_all(self._next)
         self._next += 1
         return pytrees.take(self._examples, self._order[self._firsts + drawn])
+
+    def of_seed(self, seed: int) -> Batches:
+        """Return the iterator for one seed of a run, with the same split and draws of its own.
+
+        Seed 0 has the draws of this iterator.
+        """
+        own = copy.copy(self)
+        own._stream += seed
+        return own
 
     def source(self) -> tuple[Any, ...]:
         """Return everything that determines the batches.
@@ -321,9 +332,9 @@ class Batches(Iterator[PyTree]):
                 rows[: len(indices)] = leaf[indices]
 
     def _generator(self, index: int) -> np.random.PCG64:
-        # The last 1 is needed because NumPy treats the seeds [seed, 0] and seed alike, and seed has drawn the
+        # The stream is never 0, because NumPy treats the seeds [seed, 0] and seed alike, and seed has drawn the
         # partition.
-        seeds = [self._seed, index, 1]
+        seeds = [self._seed, index, self._stream]
         return np.random.PCG64(np.array(seeds, np.uint32) if max(seeds) < 2**32 else seeds)  # the same, but faster
 
     def _draw_all(self, index: int) -> np.ndarray:

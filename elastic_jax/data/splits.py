@@ -22,7 +22,10 @@ MOST_PADDING = 1 / 3
 FEW_WORKERS = 16
 SMALL_PADDING_BYTES = 2**26
 """Bytes of padding that are always accepted for up to `FEW_WORKERS` workers."""
-NAME_OWNERS = "In a table, give the column that says who owns each example the heading 'worker' or 'client'"
+NAME_OWNERS = (
+    "In a table, give the column that says who owns each example the heading 'worker' or 'client'. For one class on "
+    "each worker, pass dataset._replace(workers=dataset.train_targets)"
+)
 
 
 def shard(
@@ -252,7 +255,11 @@ def check_batch_size(batch_size: Any, num_examples: int, num_workers: int) -> in
 
     The batch size is also the minimum size of a shard.
     """
-    return arguments.integer("batch_size", batch_size, low=1, high=max(1, num_examples // num_workers))
+    if num_workers > num_examples:
+        raise ValueError(
+            f"num_workers = {num_workers} is out of range; there are only {num_examples} training examples"
+        )
+    return arguments.integer("batch_size", batch_size, low=1, high=num_examples // num_workers)
 
 
 def _check_labels(labels: Any, num_examples: int, split: str) -> np.ndarray:

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import statistics
 import timeit
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import nullcontext
 from functools import partial
 from typing import Any, NamedTuple, TypeGuard
@@ -29,7 +29,7 @@ from jax import Array
 from jax.sharding import Mesh
 
 from elastic_jax import _engine, devices, stacked
-from elastic_jax._core import arguments, descriptions, frozen_weights, layouts, platforms
+from elastic_jax._core import arguments, descriptions, faults, frozen_weights, layouts, platforms
 from elastic_jax._core.tracing import call_alone
 from elastic_jax._engine import packing
 from elastic_jax.base import Oracle, Params, PyTree
@@ -47,6 +47,7 @@ def from_loss(
     chunk: int | None = None,
     num_microbatches: int = 1,
     mesh: Mesh | None = None,
+    allow_faults: str | Collection[str] = (),
 ) -> Oracle:
     """Build an oracle from the loss function of one worker.
 
@@ -93,6 +94,11 @@ def from_loss(
             each gradient together, as devices that share a worker always do. They then
             split the first axis of the worker's batch, provided that their number
             divides its length. Cannot be combined with the strategy "pmap".
+        allow_faults: the names of faults that are meant, and are not to be refused.
+            "fixed_noise" allows dropout or other noise from a fixed key.
+            "trained_state" allows running statistics, or an `nnx.Variable` that is no
+            `nnx.Param`, among the parameters. "unweighted_microbatches" allows a loss
+            that divides by a total of its batch without returning a `Weighted`.
 
     Raises:
         TypeError, ValueError: if an argument is invalid. The message names the
@@ -112,7 +118,7 @@ def from_loss(
     worker_fn = one_worker.OfLoss(
         one_worker.from_loss, loss=loss, num_microbatches=_check_microbatches(num_microbatches, batch_size)
     )
-    return _build(worker_fn, batch_size, takes_key, strategy, chunk, mesh)
+    return _build(worker_fn, batch_size, takes_key, strategy, chunk, mesh, allow_faults)
 
 
 @descriptions.part(name="oracles.from_value_and_grad")
@@ -125,6 +131,7 @@ def from_value_and_grad(
     chunk: int | None = None,
     num_microbatches: int = 1,
     mesh: Mesh | None = None,
+    allow_faults: str | Collection[str] = (),
 ) -> Oracle:
     """Build an oracle from a function that returns one worker's loss and gradient.
 
@@ -140,6 +147,7 @@ def from_value_and_grad(
         num_microbatches: the number of micro-batches per batch. Their results are
             averaged.
         mesh: the devices to spread the workers over.
+        allow_faults: the names of faults that are meant.
 
     Raises:
         TypeError, ValueError: in the same cases as `from_loss`.
@@ -150,7 +158,7 @@ def from_value_and_grad(
         value_and_grad=value_and_grad,
         num_microbatches=_check_microbatches(num_microbatches, batch_size),
     )
-    return _build(worker_fn, batch_size, takes_key, strategy, chunk, mesh)
+    return _build(worker_fn, batch_size, takes_key, strategy, chunk, mesh, allow_faults)
 
 
 @descriptions.part(name="oracles.from_grad")
@@ -163,6 +171,7 @@ def from_grad(
     chunk: int | None = None,
     num_microbatches: int = 1,
     mesh: Mesh | None = None,
+    allow_faults: str | Collection[str] = (),
 ) -> Oracle:
     """Build an oracle from the gradient function of one worker.
 
@@ -179,6 +188,7 @@ def from_grad(
         num_microbatches: the number of micro-batches per batch. Their results are
             averaged.
         mesh: the devices to spread the workers over.
+        allow_faults: the names of faults that are meant.
 
     Raises:
         TypeError, ValueError: in the same cases as `from_loss`.
@@ -187,7 +197,7 @@ def from_grad(
     worker_fn = partial(
         one_worker.from_grad, grad=grad, num_microbatches=_check_microbatches(num_microbatches, batch_size)
     )
-    return _build(worker_fn, batch_size, takes_key, strategy, chunk, mesh)
+    return _build(worker_fn, batch_size, takes_key, strategy, chunk, mesh, allow_faults)
 
 
 def check_data(oracle: Any, data: PyTree, num_workers: int) -> None:
@@ -220,14 +230,15 @@ def check_loss(oracle: Any, params: Params, data: PyTree) -> None:
         data: the data of the step. Only shapes and dtypes matter.
 
     Raises:
-        ValueError: if flax's dropout has a fixed key, or if the parameters hold running
-            statistics that the loss ignores.
+        ValueError: if the loss draws from a fixed key, or if the parameters hold running
+            statistics, unless `allow_faults` of the oracle names that fault.
     """
     wrapper = _find_loss_wrapper(oracle)
     if wrapper is None or wrapper.batch is not None or descriptions.is_ours(wrapper.keywords["loss"]):
         return
     if traced := _trace_forward_pass(oracle, params, data):
-        _engine.forward_pass.check_state(traced, params, _batch_shapes(oracle, data), stacklevel=2)
+        allowed = wrapper.keywords.get("allow_faults", ())
+        _engine.forward_pass.check_state(traced, params, _batch_shapes(oracle, data), allowed)
 
 
 def leaf_ranks(oracle: Any, params: Params, data: PyTree = None) -> tuple[int, ...] | None:
@@ -421,13 +432,16 @@ def _check_microbatches(num_microbatches: int, batch_size: int | None) -> int:
 
 
 def _build(
-    value_and_grad: Callable[..., tuple[Array, Params]],
+    value_and_grad: partial[tuple[Array, Params]],
     batch_size: int | None,
     takes_key: bool,
     strategy: str,
     chunk: int | None,
     mesh: Mesh | None,
+    allow_faults: str | Collection[str],
 ) -> Oracle:
+    if allowed := faults.check_names(allow_faults):
+        value_and_grad.keywords["allow_faults"] = allowed
     arguments.one_of("strategy", strategy, strategies.STRATEGIES)
     if chunk is not None:
         arguments.positive_integer("chunk", chunk)

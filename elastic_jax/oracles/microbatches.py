@@ -11,8 +11,7 @@ loss returns a `Weighted`, which gives the weight.
 
 from __future__ import annotations
 
-import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Any
 
 import jax
@@ -20,7 +19,7 @@ import jax.numpy as jnp
 from jax import Array, lax
 
 from elastic_jax import _engine, stacked
-from elastic_jax._core import arguments, products
+from elastic_jax._core import arguments, faults, products
 from elastic_jax.base import Params, PyTree
 
 OfBatch = Callable[..., tuple[Array, Params, Array | None]]
@@ -30,7 +29,9 @@ The weight is None unless the loss is a `Weighted`.
 """
 
 
-def mean(of_batch: OfBatch, num_microbatches: int, params: Params, batch: PyTree, *key: Array) -> tuple[Array, Params]:
+def mean(
+    of_batch: OfBatch, num_microbatches: int, params: Params, batch: PyTree, *key: Array, allowed: Collection[str] = ()
+) -> tuple[Array, Params]:
     """Return the loss and gradient of a batch, as the mean over its micro-batches."""
     if num_microbatches == 1:
         return of_batch(params, batch, *key)[:2]
@@ -38,7 +39,7 @@ def mean(of_batch: OfBatch, num_microbatches: int, params: Params, batch: PyTree
     # Interleaved, not consecutive: if the batch is split over devices, each keeps its own examples of every part.
     size = _part_size(batch, num_microbatches)
     parts = jax.tree.map(lambda leaf: leaf.reshape(size, num_microbatches, *leaf.shape[1:]).swapaxes(0, 1), batch)
-    _check_independent(of_batch, num_microbatches, params, stacked.first(parts), takes_key=bool(key))
+    _check_independent(of_batch, num_microbatches, params, stacked.first(parts), allowed, takes_key=bool(key))
 
     def accumulate(total: Params, inputs: tuple[Any, ...]) -> tuple[Params, tuple[Array, Array]]:
         loss, grad, weight = of_batch(params, *inputs)
@@ -77,9 +78,9 @@ def _part_size(batch: PyTree, num_microbatches: int) -> int:
 
 
 def _check_independent(
-    of_batch: OfBatch, num_microbatches: int, params: Params, part: PyTree, *, takes_key: bool
+    of_batch: OfBatch, num_microbatches: int, params: Params, part: PyTree, allowed: Collection[str], *, takes_key: bool
 ) -> None:
-    """Refuse flax's batch normalisation, and warn about a masked mean.
+    """Refuse flax's batch normalisation, and a masked mean that does not give its weight.
 
     In both cases, micro-batches would train a different model than the whole batch.
     """
@@ -93,8 +94,9 @@ def _check_independent(
             "layers"
         )
     if traced.result[2] is None and _engine.forward_pass.divides_by_data(traced, ()):
-        warnings.warn(
+        description = (
             f"the loss divides by a total of its batch, so num_microbatches = {num_microbatches} gives another "
-            "gradient than the whole batch; return oracles.Weighted(mean, that total) from the loss",
-            stacklevel=1,
+            "gradient than the whole batch, unless all parts have the same total; return oracles.Weighted(mean, that "
+            "total) from the loss"
         )
+        faults.refuse("unweighted_microbatches", description, allowed)

@@ -68,6 +68,7 @@ def from_loss(
     *batch: Any,
     loss: Callable[..., Any],
     num_microbatches: int = 1,
+    allow_faults: tuple[str, ...] = (),
     frozen: frozen_weights.Frozen | None = None,
 ) -> tuple[Array, Params]:
     """Return the value and gradient of `loss(params, *batch) -> float[]`.
@@ -82,11 +83,15 @@ def from_loss(
             value, grad = jax.tree.map(lambda leaf: lax.select(is_empty, jnp.zeros_like(leaf), leaf), (value, grad))
         return value, grad, weight
 
-    return microbatches.mean(evaluate_batch, num_microbatches, params, *batch)
+    return microbatches.mean(evaluate_batch, num_microbatches, params, *batch, allowed=allow_faults)
 
 
 def from_value_and_grad(
-    params: Params, *batch: Any, value_and_grad: Callable[..., Any], num_microbatches: int = 1
+    params: Params,
+    *batch: Any,
+    value_and_grad: Callable[..., Any],
+    num_microbatches: int = 1,
+    allow_faults: tuple[str, ...] = (),
 ) -> tuple[Array, Params]:
     """Call `value_and_grad(params, *batch)`, and check its result (float[], [...])."""
 
@@ -95,11 +100,15 @@ def from_value_and_grad(
         loss, grad = arguments.pair("value_and_grad(params, batch)", result, "(loss, grad)")
         return arguments.floats("loss", loss, ()), arguments.like("grad", grad, params, "params"), None
 
-    return microbatches.mean(evaluate_batch, num_microbatches, params, *batch)
+    return microbatches.mean(evaluate_batch, num_microbatches, params, *batch, allowed=allow_faults)
 
 
 def from_grad(
-    params: Params, *batch: Any, grad: Callable[..., Params], num_microbatches: int = 1
+    params: Params,
+    *batch: Any,
+    grad: Callable[..., Params],
+    num_microbatches: int = 1,
+    allow_faults: tuple[str, ...] = (),
 ) -> tuple[Array, Params]:
     """Return a placeholder loss and the gradient `grad(params, *batch)`.
 
@@ -115,7 +124,7 @@ def from_grad(
         dtype = jnp.result_type(leaves[0])
         return jnp.where(is_finite, jnp.zeros((), dtype), jnp.full((), jnp.nan, dtype)), gradient, None
 
-    return microbatches.mean(evaluate_batch, num_microbatches, params, *batch)
+    return microbatches.mean(evaluate_batch, num_microbatches, params, *batch, allowed=allow_faults)
 
 
 def _loss(

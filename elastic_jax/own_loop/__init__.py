@@ -137,7 +137,7 @@ class Transformation(optax.GradientTransformationExtraArgs):
         Use this method to turn initial parameters into the first views, or to copy
         another tree, such as batch statistics.
         """
-        tied.warn_if_tied(params, stacklevel=2)
+        tied.refuse_tied(params)
         stepper = self._stepper
         return stacked.broadcast(params, stepper.traced.get("num_rows") or stepper.needs(params).num_rows)
 

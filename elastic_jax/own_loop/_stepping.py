@@ -88,7 +88,7 @@ class Stepper:
         params = arguments.float_params("params", without_variables(params), is_copied=False)
         start = partial(shardings.call, self._start)
         if self.axis_name is not None:
-            tied.warn_if_tied(params, stacklevel=2)
+            tied.refuse_tied(params)
             self.warn_once("accumulation", idle_training.accumulation_warnings(self.algorithm, params), stacklevel=2)
             return jax.jit(start)(params)
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from functools import partial
 from typing import Any
 
@@ -25,9 +25,10 @@ def find(
     takes_key: bool,
     measures: Mapping[str, Any],
     prepare: Callable[..., Any] | None,
+    allowed: Collection[str],
     frozen: frozen_weights.Frozen | None = None,
 ) -> Iterator[str]:
-    """Yield a warning for each faulty measure in {name: measure or None}.
+    """Describe each faulty measure in {name: measure or None}; refuse faults of the loss that are not `allowed`.
 
     A loss that cannot be traced yields nothing, because the first training step reports
     its error.
@@ -38,7 +39,7 @@ def find(
     loss_trace = forward_pass.trace(frozen_weights.give(loss, frozen), shapes, batch, takes_key=takes_key)
     if loss_trace is None:
         return
-    forward_pass.check_state(loss_trace, shapes, batch, stacklevel=4)
+    forward_pass.check_state(loss_trace, shapes, batch, allowed)
 
     prepared = shapes if prepare is None else _try_eval_shape(frozen_weights.give(prepare, frozen), shapes)
     batch_size = jax.tree.leaves(batch)[0].shape[0]

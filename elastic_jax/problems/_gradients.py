@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Mapping
 from functools import partial
 from typing import Any
 
 import jax.numpy as jnp
-import numpy as np
 from jax import Array
 
 from elastic_jax import data, oracles, stacked
@@ -29,6 +27,8 @@ def check_batch_size(batch_size: Any, num_examples: int, num_workers: int) -> in
     try:
         return data.check_batch_size(batch_size, num_examples, num_workers)
     except (TypeError, ValueError) as error:
+        if num_workers > num_examples:
+            raise
         raise type(error)(f"{error}, or None for full gradients") from None
 
 
@@ -53,24 +53,10 @@ def shards_and_oracle(
     if isinstance(dataset, data.Dataset) and dataset.workers is not None:
         labels = splits.labels_of(dataset, given["split"])
     elif given["split"] == "by_worker":
-        _check_classes_as_owners(getattr(dataset, "name", "the data set"), labels, given["num_workers"])
+        name = getattr(dataset, "name", "the data set")
+        raise ValueError(f"{name} has no owners, which split = 'by_worker' needs. {splits.NAME_OWNERS}")
     shards = data.shard(examples, labels=labels, min_size=size or 1, **{name: given[name] for name in _SPLIT_ARGUMENTS})
     return shards, oracle(loss, batch_size=size, **{name: given[name] for name in _ORACLE_ARGUMENTS}), size
-
-
-def _check_classes_as_owners(name: str, labels: Any, num_workers: int) -> None:
-    """Warn that the classes replace missing owners; raise an error if they cannot."""
-    cause = f"{name} has no column of owners, so split = 'by_worker'"
-    if labels is None:
-        raise ValueError(f"{cause} cannot split it. {splits.NAME_OWNERS}")
-    if (num_classes := len(np.unique(labels))) != num_workers:
-        raise ValueError(
-            f"{cause} takes its classes as the owners, and num_workers = {num_workers} would have to be {num_classes}. "
-            f"{splits.NAME_OWNERS}"
-        )
-    warnings.warn(
-        f"{cause} takes its classes as the owners: each worker gets one class. {splits.NAME_OWNERS}", stacklevel=5
-    )
 
 
 def shared(given: Mapping[str, Any]) -> dict[str, Any]:

@@ -18,8 +18,7 @@ on the other examples in its batch.
 from __future__ import annotations
 
 import inspect
-import warnings
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from functools import partial
 from typing import Any
 
@@ -30,7 +29,7 @@ from jax import Array
 from jax.sharding import Mesh
 
 from elastic_jax import base, data, devices, oracles, stacked
-from elastic_jax._core import arguments, arrays, descriptions, frozen_weights, layouts, limits, pytrees
+from elastic_jax._core import arguments, arrays, descriptions, faults, frozen_weights, layouts, limits, pytrees
 from elastic_jax._core.tracing import with_new_identity
 from elastic_jax._engine import packing
 from elastic_jax._engine.jax_internals import Tracer
@@ -127,6 +126,7 @@ def build(
     chunk: int | None = None,
     num_microbatches: int = 1,
     mesh: Mesh | None = None,
+    allow_faults: str | Collection[str] = (),
 ) -> base.Problem:
     """Build a problem from your own model, loss and data.
 
@@ -197,17 +197,18 @@ def build(
             compiled in order to shard them, which can change their last bits. To be
             able to resume such a run with one device per worker, pass `jax.jit(init)`
             from the start of the run.
+        allow_faults: the names of faults that are meant: those of `oracles.from_loss`,
+            and "inexact_measure" for an objective or a test value that is not that of
+            the trained model on all examples.
 
     Raises:
         TypeError, ValueError: if an argument is invalid. The message names the
-            argument, its value and its range. Also raised if dropout has a fixed key,
-            if the parameters hold running statistics that the loss ignores, or if
-            `frozen` is given and a function does not take it.
-
-    Warns:
-        UserWarning: if the objective would differ from the loss on all data, or if a
-            measure runs in training mode. To detect these faults, `build` traces the
-            loss and the measures, and computes them on a few pairs of examples.
+            argument, its value and its range. Also raised if `frozen` is given and a
+            function does not take it, and for faults that `allow_faults` does not name:
+            noise from a fixed key, running statistics among the parameters, an objective
+            that would differ from the loss on all data, and a measure in training mode.
+            To find them, `build` traces the loss and the measures, and computes them on
+            a few pairs of examples.
 
     Example:
         Two workers fit a line through eight points:
@@ -309,6 +310,7 @@ def build(
         chunk=chunk,
         num_microbatches=num_microbatches,
         mesh=mesh,
+        allow_faults=allow_faults,
     )
     size = batch_size or 2
     rows = packing.shapes(shards).examples
@@ -320,10 +322,19 @@ def build(
     if not descriptions.is_ours(loss):  # the library's own are plain means, and keep no state
         prepared = None if prepare is None else lambda params, **rest: prepare(params, bound["calibration"], **rest)
         measures = {"measure": user_measure, "test_measure": test_measure}
+        allowed = faults.check_names(allow_faults)
         for fault in _faults.find(
-            init, loss, batch, examples, takes_key=takes_key, measures=measures, prepare=prepared, frozen=weights
+            init,
+            loss,
+            batch,
+            examples,
+            takes_key=takes_key,
+            measures=measures,
+            prepare=prepared,
+            allowed=allowed,
+            frozen=weights,
         ):
-            warnings.warn(fault, stacklevel=3)
+            faults.refuse("inexact_measure", fault, allowed)
 
     if mesh is not None and layouts.devices_per_worker(mesh) != 1:
         sharded_init = _InitOnMesh(init)

@@ -76,6 +76,7 @@ def run(
     key: Array,
     seeds: int | None = None,
     share_schedule: bool = False,
+    share_batches: bool = False,
     seed_strategy: str = "auto",
     metrics: Mapping[str, Metric] | None = None,
     chunk: int | None = None,
@@ -84,6 +85,7 @@ def run(
     mesh: Mesh | None = None,
     run_dir: Path | str | None = None,
     checkpoint_every: int | None = None,
+    on_change: str = "raise",
     config: Mapping[str, Any] | None = None,
     config_defaults: Mapping[str, Any] | None = None,
     progress: bool = True,
@@ -116,6 +118,9 @@ def run(
             itself and does not have a seed axis.
         share_schedule: whether all seeds get the same schedule (which workers compute,
             when, and how late). Each seed still draws its own samples.
+        share_batches: whether all seeds get the same batches from one loader. Otherwise,
+            `data.batches` draws anew for each seed, and another loader must be given as
+            a function `loader(seed)`.
         seed_strategy: how the seeds are computed. "vmap" computes all seeds in one
             batched step. "loop" runs them separately with one program; on the CPU,
             small runs go in parallel, up to one per core. "auto" means "vmap", but
@@ -150,6 +155,9 @@ def run(
             started again with the same folder resumes.
         checkpoint_every: the number of steps between two checkpoints, >= 1. With None,
             the run is saved only at its end or when it is interrupted.
+        on_change: what to do if the loss, the step, a metric or a loader's batches have
+            changed since the run in `run_dir` began. "raise" raises `ConfigMismatch`.
+            "continue" keeps the stored steps, and goes on with the change.
         config: further plain data to record, and to compare when the run resumes.
         config_defaults: the values to assume for keys of `config` that an older record
             does not have.
@@ -181,11 +189,10 @@ def run(
             `processes.PeerLostError`.
 
     Warns:
-        UserWarning: in four cases. (1) The last parameters are not finite, or the optimiser
+        UserWarning: in three cases. (1) The last parameters are not finite, or the optimiser
             keeps skipping, and `on_divergence` is not "continue". (2) The run
             never does what its method is for, for example because it is shorter than a
             period. (3) A step size schedule restarts, or ends before the run does.
-            (4) Seeds share a loader.
     """
     with (
         _engine.switched(None if engine is None else arguments.flag("engine", engine)),
@@ -199,6 +206,7 @@ def run(
             key=key,
             seeds=seeds,
             share_schedule=share_schedule,
+            share_batches=share_batches,
             seed_strategy=seed_strategy,
             metrics=metrics,
             chunk=chunk,
@@ -207,6 +215,7 @@ def run(
             mesh=mesh,
             run_dir=run_dir,
             checkpoint_every=checkpoint_every,
+            on_change=on_change,
             config=config,
             config_defaults=config_defaults,
             progress=progress,

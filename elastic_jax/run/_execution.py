@@ -23,6 +23,7 @@ from elastic_jax.run._peers import holds_in_any_process
 from elastic_jax.run._program import LoopCarry
 from elastic_jax.run._results import Diverged, Interrupted, Result
 from elastic_jax.run._scratch import Finished, Scratch
+from elastic_jax.run._storage import run_folder
 from elastic_jax.run._storage.checkpointing import Checkpoints, Deferred
 
 GATHERED_BYTES = 2**20
@@ -137,13 +138,14 @@ def _save_partial(loop: Loop, checkpoints: Checkpoints | None) -> None:
         checkpoints.wait()
 
 
-def resume(loop: Loop, checkpoints: Checkpoints, *, progress: bool = False) -> None:
+def resume(loop: Loop, checkpoints: Checkpoints, *, progress: bool = False, on_change: str = "raise") -> None:
     """Restore the newest checkpoint, if there is one, and drop later measurements.
 
     Args:
         loop: the loop, before its first step.
         checkpoints: the checkpoints in the run's folder.
         progress: whether to report slow operations on the terminal.
+        on_change: as in `run.run`.
     """
 
     def create_cores() -> list[LoopCarry]:
@@ -164,14 +166,13 @@ def resume(loop: Loop, checkpoints: Checkpoints, *, progress: bool = False) -> N
         notes = checkpoints.notes(done)
         loop.go_to(*checkpoint, notes.get("feed"))
 
-        # checksums of the first batch, whose change has its own warning, and of all batches so far
+        # checksums of the first batch, whose change has its own error, and of all batches so far
         old = notes.get("batches")
         new = loop.feed.checksums_at(done) if done < loop.num_steps else None
-        if old and new and old[0] == new[0] and old[1] != new[1]:
-            warnings.warn(
-                f"the data of the {done} steps that the run in {checkpoints.folder.parent} has taken have changed. Its "
-                "results are kept; if the loader now gives other examples, delete that folder or use another one",
-                stacklevel=6,
+        if old and new and old[0] == new[0] and old[1] != new[1] and on_change == "raise":
+            raise run_folder.ConfigMismatch(
+                f"the data of the {done} steps that the run in {checkpoints.folder.parent} has taken have changed. "
+                f"{run_folder.AFTER_A_CHANGE}"
             )
 
 

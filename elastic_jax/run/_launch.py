@@ -45,6 +45,7 @@ from elastic_jax._methods import declarations, idle_training
 from elastic_jax._methods.start import INIT as INIT, init_key
 from elastic_jax._metrics import weighting
 from elastic_jax.base import Algorithm, Params, Problem, PyTree
+from elastic_jax.data.feeding import Batches
 from elastic_jax.metrics import Metric, Running
 from elastic_jax.run import _dry_runs, _gathering, _outcome, _program, _reading, _seeds
 from elastic_jax.run._execution import execute, resume
@@ -63,7 +64,7 @@ from elastic_jax.run._program import (
 from elastic_jax.run._results import Result, record_divergence, record_final
 from elastic_jax.run._scratch import Scratch
 from elastic_jax.run._start import is_function
-from elastic_jax.run._storage import changes, model, run_folder
+from elastic_jax.run._storage import changes, loss_values, model, run_folder
 from elastic_jax.run._storage.checkpointing import Checkpoints, check_renaming
 from elastic_jax.run._storage.measurements import Binary, History, stored_labels
 from elastic_jax.run._storage.run_records import Records
@@ -95,6 +96,7 @@ class Options(NamedTuple):
     key: Array
     seeds: int | None = None
     share_schedule: bool = False
+    share_batches: bool = False
     seed_strategy: str = "auto"
     metrics: Mapping[str, Metric] = {}
     chunk: int | None = None
@@ -103,6 +105,7 @@ class Options(NamedTuple):
     mesh: Mesh | None = None
     run_dir: Path | None = None
     checkpoint_every: int | None = None
+    on_change: str = "raise"
     config: Mapping[str, Any] = {}
     config_defaults: Mapping[str, Any] = {}
     progress: bool = True
@@ -250,6 +253,7 @@ def _check_options(keywords: dict[str, Any], algorithm: Algorithm) -> Options:
     if every is not None and options.run_dir is None:
         raise ValueError(f"checkpoint_every = {every} needs a run_dir to save into")
     arguments.flag("share_schedule", options.share_schedule)
+    arguments.flag("share_batches", options.share_batches)
     arguments.flag("progress", options.progress)
     arguments.flag("donate_params", options.donate_params)
     if options.watch is not None:
@@ -257,6 +261,7 @@ def _check_options(keywords: dict[str, Any], algorithm: Algorithm) -> Options:
     arguments.one_of("seed_strategy", options.seed_strategy, ("auto", "vmap", "loop"))
     arguments.one_of("check", options.check, ("auto", "every_step", "chunks"))
     arguments.one_of("on_divergence", options.on_divergence, ("raise", "stop", "continue"))
+    arguments.one_of("on_change", options.on_change, ("raise", "continue"))
     arguments.keys("key", options.key)
 
     if options.mesh is not None:
@@ -281,7 +286,7 @@ def starting_points(params: Params, key: Array, seeds: int | None = None, share_
         starts = [params(base.step_key(init_key(lane_key.ravel()[-1]), INIT)) for lane_key in seed_keys]
     checked = [arguments.float_params("params", dry_run.for_shapes(start), is_copied=False) for start in starts]
     if not dry_run.recorder():
-        tied.warn_if_tied(starts[0], stacklevel=4)
+        tied.refuse_tied(starts[0])
     return checked
 
 
@@ -413,15 +418,16 @@ def _open_feed(
 ) -> Feed:
     """Return the source of the steps' data, after checking that it suits the options."""
     num_seeds = options.seeds or 1
+    if isinstance(data, Batches) and num_seeds > 1 and not options.share_batches:
+        data = data.of_seed
     # a dry run needs no copy on each device
     feed = Feed(data, None if dry_run.recorder() else mesh, is_saved=is_saved, num_seeds=num_seeds, frozen=frozen)
     if feed.is_by_seed and options.seed_strategy == "vmap":
         raise ValueError("seed_strategy = 'vmap' does not work with a loader for each seed; it must be 'loop'")
-    if feed.is_host_fed and not feed.is_by_seed and num_seeds > 1:
-        warnings.warn(
-            "all seeds get the same batches, so intervals over them are too narrow; pass a function that makes a "
-            "loader for each, such as lambda seed: data.batches(..., seed=seed)",
-            stacklevel=5,
+    if feed.is_host_fed and not feed.is_by_seed and num_seeds > 1 and not options.share_batches:
+        raise ValueError(
+            "all seeds would get the same batches, so intervals over them would be too narrow; pass a function "
+            "loader(seed) that makes a loader for each, or share_batches=True if that is meant"
         )
     if options.check == "chunks" and feed.is_host_fed:
         raise ValueError(
@@ -596,7 +602,7 @@ def _open_run_folder(
         return
 
     params = starts[0]
-    oracle = base.hyper_parameters(described).get("oracle")
+    oracle: Any = base.hyper_parameters(described).get("oracle")
     examples = frozen_weights.detach(feed.data)
     settings = {
         "params": run_folder.fingerprint(params),
@@ -636,8 +642,19 @@ def _open_run_folder(
             )
 
     records = Records(
-        described, program.metrics, params, options.config, options.config_defaults, settings, checksums, feed.data
+        described,
+        program.metrics,
+        params,
+        options.config,
+        options.config_defaults,
+        settings,
+        checksums,
+        feed.data,
+        on_change=options.on_change,
     )
+    # a model that several devices or processes share may not fit on one
+    if changes.LOSS in checksums and processes.num_in(mesh) == 1 and layouts.devices_per_worker(mesh) == 1:
+        records = records._replace(measure_loss=partial(loss_values.measure, oracle, params, feed.data))
     # describing the functions can take longer than a short run, and the owner of a scratch folder knows them
     short_record = {"config": options.config, "variant": described.name, **settings}
     with (
@@ -734,7 +751,7 @@ def _stack_for_lanes(points: Sequence[PyTree], num_seeds: int) -> PyTree:
 
 def _restore_checkpoint(loop: Loop, checkpoints: Checkpoints, options: Options) -> None:
     """Move the loop to the newest checkpoint, if there is one."""
-    resume(loop, checkpoints, progress=options.progress)
+    resume(loop, checkpoints, progress=options.progress, on_change=options.on_change)
     shared = loop.program.shared
     if shared is not None and loop.done and not _seeds.shared_leaves_agree(shared, loop.cores()[0].state):
         loop.program = loop.program._replace(shared=None)  # the stored seeds differ where they were expected to agree

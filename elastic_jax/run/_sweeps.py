@@ -71,6 +71,7 @@ def sweep(
     mesh: Mesh | None = None,
     run_dir: Path | str | None = None,
     checkpoint_every: int | None = None,
+    on_change: str = "raise",
     config: Mapping[str, Any] | None = None,
     config_defaults: Mapping[str, Any] | None = None,
     progress: bool = True,
@@ -113,6 +114,8 @@ def sweep(
             sweep that is started again with the same folder resumes. If `over` has more
             values than before, only the added points are run.
         checkpoint_every: the number of steps between checkpoints, as in `run.run`.
+        on_change: what to do if a function has changed since the sweep began, as in
+            `run.run`.
         config: further plain data to record.
         config_defaults: the defaults for keys of `config`, as in `run.run`.
         progress: whether to show a progress bar for each program.
@@ -210,6 +213,7 @@ def sweep(
                 mesh=mesh,
                 run_dir=program_dir,
                 checkpoint_every=checkpoint_every,
+                on_change=on_change,
                 config={
                     **(config or {}),
                     **recorded,

@@ -93,6 +93,7 @@ def tune(
     measure: Sequence[str] = (),
     mesh: Mesh | None = None,
     checkpoint_every: int | None = None,
+    on_change: str = "raise",
     config_defaults: Mapping[str, Any] | None = None,
     announce: Callable[[str], None] | None = None,
     report: Callable[[Tuned], None] | None = None,
@@ -127,6 +128,7 @@ def tune(
         measure: further metrics of the final runs, named as in `train --measure`.
         mesh: the devices, as in `run.run`.
         checkpoint_every: as in `run.run`.
+        on_change: as in `run.run`.
         config_defaults: the defaults for keys of `Method.config`, as in `run.run`.
         announce: a callback that gets lines of progress.
         report: a callback that gets each grid as soon as it is done.
@@ -151,7 +153,7 @@ def tune(
         raise ValueError("metric = 'validation_accuracy' and `validation` must be given together")
     if widen and not any(_sweeps.can_widen(method.over) for method in methods.values()):
         raise ValueError("widen = True needs a name with two or more real numbers in `over`, e.g. [0.01, 0.1]")
-    _usual.requested_metrics(measure, problem, 1)  # refuses unknown names before the tuning
+    _usual.requested_metrics(measure, problem, 1, 1)  # refuses unknown names before the tuning
 
     tuner = _Tuner(
         problem=problem,
@@ -162,7 +164,12 @@ def tune(
         final_seeds=None if final_seeds is None else arguments.positive_integer("final_seeds", final_seeds),
         own_starts=arguments.flag("own_starts", own_starts),
         measure=tuple(measure),
-        options={"seed_strategy": seed_strategy, "mesh": mesh, "config_defaults": config_defaults},
+        options={
+            "seed_strategy": seed_strategy,
+            "mesh": mesh,
+            "config_defaults": config_defaults,
+            "on_change": on_change,
+        },
         checkpoint_every=checkpoint_every,
         announce=announce or (lambda _: None),
         report=report or (lambda _: None),
@@ -363,7 +370,9 @@ class _Tuner:
         point = {name: _sweeps.value_of(part.method.over[name], label) for name, label in labels.items()}
         algorithm = part.builder(problem, params, counts_updates=not is_dry)(**point)
         rarely = _intervals.choose_for_objective(interval, part.num_steps, algorithm, params, problem, folder)
-        measured = _usual.metrics_of_run(algorithm, params, problem, interval.every, rarely, part.method.times, measure)
+        measured = _usual.metrics_of_run(
+            algorithm, params, problem, interval, rarely, part.method.times, measure, folder
+        )
         with platforms.tracing_for_mesh(self.options["mesh"]):
             return _launch.launch(
                 algorithm,

@@ -20,7 +20,9 @@ from elastic_jax._reports.console import counting_seconds
 from elastic_jax.base import Algorithm, Params, Problem
 from elastic_jax.metrics import Metric
 from elastic_jax.run._doubts import DISTANCE_BETWEEN
+from elastic_jax.run._intervals import Interval
 from elastic_jax.run._results import Result, add_final, models_by_seed
+from elastic_jax.run._storage import run_folder
 
 
 def params_and_key(problem: Problem, seed: int, *, is_dry: bool = False) -> tuple[Params, Array]:
@@ -40,16 +42,22 @@ def metrics_of_run(
     algorithm: Algorithm,
     params: Params,
     problem: Problem,
-    every: int,
+    interval: Interval,
     rarely: int | None,
     times: Mapping[str, Any],
     more: Sequence[str],
+    run_dir: Path,
 ) -> dict[str, Metric]:
     """Return the metrics of a single run, with `more` by name.
 
     The objectives are measured every `rarely` steps; with None they are left out.
     """
-    measured = default_metrics(problem, every, times, rarely) | requested_metrics(more, problem, every)
+    every = interval.every
+    stored = (run_folder.read_run_record(run_dir) or {}).get("metrics", {})
+    # a stored run keeps its interval, which was ten times as long up to 0.6.0
+    begun_with = [stored[name].get("every") for name in OF_OBJECTIVE if name in stored]
+    of_passes = next(filter(None, begun_with), every if interval.is_chosen else interval.of_objective)
+    measured = default_metrics(problem, every, times, rarely) | requested_metrics(more, problem, every, of_passes)
     measured |= off_period_distance_metric(algorithm, params, every)
     if rarely is None:
         del measured["objective"]
@@ -111,12 +119,12 @@ OF_GRADIENTS = (
 OF_OBJECTIVE = ("grad_norm_sq", "curvature", "test_accuracy")
 """The names of metrics that need a pass over the data.
 
-These metrics are part of every tenth measurement.
+Unless an interval is chosen, these metrics are part of every tenth measurement.
 """
 
 
-def requested_metrics(names: Sequence[str], problem: Problem, every: int) -> dict[str, Metric]:
-    """Return the metrics of these names.
+def requested_metrics(names: Sequence[str], problem: Problem, every: int, of_passes: int) -> dict[str, Metric]:
+    """Return the metrics of these names; those in `OF_OBJECTIVE` are measured every `of_passes` steps.
 
     If the oracle does not use batches, the critical batch size counts gradients.
     """
@@ -126,7 +134,7 @@ def requested_metrics(names: Sequence[str], problem: Problem, every: int) -> dic
     return {
         name: getattr(metrics, name)(every, **options.get(name, {}))
         if name in OF_GRADIENTS
-        else getattr(metrics, name)(problem, _objective_interval(every))
+        else getattr(metrics, name)(problem, of_passes)
         for name in names
     }
 

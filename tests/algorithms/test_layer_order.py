@@ -135,11 +135,9 @@ def test_only_a_guess_of_stages_warns():
 
 
 @pytest.mark.slow
-def test_a_name_that_also_matches_a_longer_number_warns():
+def test_a_name_matches_whole_numbers():
     params = {f"layer_{number}": {"kernel": jnp.zeros(2)} for number in (1, 10)}
-    with pytest.warns(UserWarning, match=r"'layer_1' .*'layer_10/kernel'.*'layer_1/'"):
-        delays(print, params, leaf_stages={"layer_1": 0, "layer_10": 3})
-    for stages in ({"layer_10": 3, "layer_1": 0}, {"layer_1/": 0, "": 3}):
+    for stages in ({"layer_1": 0, "layer_10": 3}, {"layer_1": 0, "": 3}, {"1": 0, "10": 3}, {"layer_1/": 0, "": 3}):
         assert list(delays(print, params, leaf_stages=stages).values()) == [3, 0]
 
 

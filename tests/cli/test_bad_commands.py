@@ -150,7 +150,25 @@ def test_bad_input_is_refused_in_a_line_or_work_begins(command, choice, place):
         assert "\x1b" not in text + output.getvalue()
 
 
-def test_a_repeated_list_of_values_is_not_dropped_silently(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    with pytest.warns(UserWarning, match=r"^--set .*twice"):
-        exit_status("train", "--algorithm", "no", "--problem", "no", "--set", "period=2", "--set", "first_exchange=1")
+@pytest.mark.parametrize(
+    "words",
+    ["--set a=1 b=2 --prove --set c=3", "--set=a=1 --prove --set b=2 --set=c=3", "--set a=1 --set b=2 c=3 --prove"],
+)
+def test_the_values_of_a_repeated_list_are_merged(words, monkeypatch):
+    found = []
+    monkeypatch.setattr(cli.Train, "execute", lambda self: (found.append((self.set, self.prove)), 0))
+    assert exit_status("train", "--algorithm", "no", "--problem", "no", *words.split()) == 0
+    assert found == [(("a=1", "b=2", "c=3"), True)]
+
+
+@pytest.mark.parametrize(
+    ("command", "cause"),
+    [
+        ("sweep --problem quadratic --over period=1:1000 --over num_workers=1:1000", "100000 points"),
+        ("train --problem mlp --data digits --num-workers 8000", "num_workers = 8000"),
+        ("train --problem logistic --data digits --num-workers 8000", "num_workers = 8000"),
+    ],
+)
+def test_a_refusal_names_what_is_too_large(command, cause, tmp_path, capsys):
+    assert exit_status(*command.split(), "--algorithm", "local_sgd", "--run-dir", tmp_path) == 2
+    assert cause in capsys.readouterr().err

@@ -170,14 +170,13 @@ def test_the_non_convex_penalty_leaves_out_the_intercept():
 
 @slow
 @pytest.mark.parametrize("name", ["logistic", "nonconvex_logistic", "log_cosh"])
-def test_classes_stand_in_for_missing_owners_with_a_warning(name):
+def test_classes_stand_in_for_owners_only_if_asked(name):
     write(RARE)
-    build, given = problems.problem(name).build, {"dataset": data.load("own.csv"), "split": "by_worker"}
-    with pytest.warns(UserWarning, match=r"own.csv .*owners.*classes .*'worker'.*'client'"):
-        shards = build(num_workers=2, **given).data
+    build, dataset = problems.problem(name).build, data.load("own.csv")
+    with pytest.raises(ValueError, match=r"own.csv .*owners.*'worker'.*'client'"):
+        build(num_workers=2, dataset=dataset, split="by_worker")
+    shards = build(num_workers=2, dataset=dataset._replace(workers=dataset.train_targets), split="by_worker").data
     assert [np.unique(row).tolist() for row in shards.examples[1]] == [[0], [1]]
-    with pytest.raises(ValueError, match=r"owners.* num_workers = 3 .*'worker'.*'client'"):
-        build(num_workers=3, **given)
 
 
 @slow

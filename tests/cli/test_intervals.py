@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 from commands import exit_status
 
-from elastic_jax import algorithms, data
+from elastic_jax import algorithms, data, run
 from elastic_jax.problems import mlp
 from elastic_jax.run import _intervals
 
@@ -57,3 +57,10 @@ def test_the_points_and_final_runs_of_a_sweep_follow_the_same_rule(tmp_path, mon
     assert exit_status(*command, "--over", "step_size=0.01") == 0
     assert len(intervals(tmp_path)) >= 4
     assert min(intervals(tmp_path)) > 300
+
+
+@pytest.mark.slow
+def test_a_named_metric_follows_the_interval_that_is_chosen(tmp_path):
+    flags = "train --algorithm fedavg --problem logistic --data digits --num-workers 2 --num-steps 22 --set period=7"
+    assert exit_status(*flags.split(), "--measure", "test_accuracy", "--measure-every", 7, "--run-dir", tmp_path) == 0
+    assert run.read(tmp_path).history["test_accuracy"][0].tolist() == [0, 7, 14, 21]

@@ -56,7 +56,7 @@ def result():
 
 @pytest.mark.ci
 def test_a_run_resumes_and_notices_edits(capsys):
-    """Another default is another run; other edits of the file give a warning."""
+    """Another default is another run; an edit that changes nothing is none."""
     write()
     assert exit_status(*TRAIN, "./line.py", *SMALL, "--json", "out.json") == 0
     assert result()["run_dir"] == str(Path("runs/local_sgd-line-0"))
@@ -65,18 +65,26 @@ def test_a_run_resumes_and_notices_edits(capsys):
     assert exit_status(*TRAIN, "./line.py", *SMALL) == 2
     assert "ridge: 0.0 -> 0.5" in capsys.readouterr().err
     write(LINE.replace("ridge=0.0", "ridge=0.0, unused=1"))
-    with pytest.warns(UserWarning, match=r"line.py .*edited.* runs"):
-        assert exit_status(*TRAIN, "./line.py", *SMALL, "--num-steps", 200, "--json", "out.json") == 0
+    assert exit_status(*TRAIN, "./line.py", *SMALL, "--num-steps", 200, "--json", "out.json") == 0
     assert result()["final"]["objective"] < first
 
 
-def test_an_edited_variant_gives_the_same_warning():
+def test_an_edited_variant_resumes_only_if_its_step_is_the_same(capsys):
     assert exit_status("new", "line") == 0
     train = ("train", "--algorithm", "./line.py", "--problem", "quadratic", "--num-workers", 2, "--num-steps", 2)
     assert exit_status(*train) == 0
     write(Path("line.py").read_text(encoding="utf-8") + "# edited\n")
-    with pytest.warns(UserWarning, match=r"line.py .*edited"):
-        assert exit_status(*train) == 0
+    assert exit_status(*train) == 0
+    write(Path("line.py").read_text(encoding="utf-8").replace("= oracle(", "= doubled(oracle)(") + DOUBLED)
+    assert exit_status(*train) == 2
+    assert "the step" in capsys.readouterr().err
+    assert exit_status(*train, "--on-change", "continue") == 0
+
+
+DOUBLED = """
+def doubled(oracle):
+    return lambda *given: jax.tree.map(lambda leaf: 2 * leaf, oracle(*given))
+"""
 
 
 def test_data_and_arguments_reach_build():

@@ -105,9 +105,9 @@ def test_all_commands_read_a_value_by_its_annotation_or_default(kind, default, t
     assert repr([*values, settings.changed(config, given).my_value]) == repr([value] * 3)
 
 
-def test_doubtful_assignments_give_a_warning():
-    for texts, words in ((["flag=flase"], "counts as true"), (["flag=true", "flag=false"], "twice")):
-        with pytest.warns(UserWarning, match=words):
+def test_unclear_assignments_are_refused():
+    for texts, words in ((["flag=flase"], "true or false"), (["flag=true", "flag=false"], "twice")):
+        with pytest.raises(ValueError, match=words):
             by_name.assignments(texts, flag="--set", of=[lambda flag=True: flag])
 
 
@@ -152,7 +152,11 @@ def test_some_messages_may_be_sent_whole(other, is_right, monkeypatch):
                 laws.law_bits(Case("changed", module))
 
 
-def test_an_oracle_warns_of_a_masked_mean_in_micro_batches():
-    oracle = oracles.from_loss(lambda x, mask: jnp.sum(mask * x**2) / jnp.sum(mask), num_microbatches=2)
-    with pytest.warns(UserWarning, match="Weighted"):
-        jax.eval_shape(oracle, jax.random.split(jax.random.key(0), 1), jnp.ones(1), jnp.ones((1, 4)), jnp.arange(1))
+def test_a_masked_mean_in_micro_batches_is_refused_unless_it_is_allowed():
+    def gradient(**allowed):
+        oracle = oracles.from_loss(lambda x, mask: jnp.sum(mask * x**2) / jnp.sum(mask), num_microbatches=2, **allowed)
+        return oracle(jax.random.split(jax.random.key(0), 1), jnp.ones(1), jnp.ones((1, 4)), jnp.arange(1))[1]
+
+    with pytest.raises(ValueError, match="Weighted"):
+        gradient()
+    assert gradient(allow_faults="unweighted_microbatches") == 2  # all parts have the same total

@@ -152,6 +152,19 @@ def test_an_accuracy_is_reached_from_below():
     assert row.reach["accuracy", 0.75]["steps"].middle == pytest.approx(75)
 
 
+def test_the_direction_of_a_goal_does_not_depend_on_the_curves():
+    def steps(metric, *goal):
+        runs = {"learns": stored([STEPS / 100] * 2, metric=metric), "fails": stored([-STEPS / 1e4] * 2, metric=metric)}
+        return [
+            row.reach[metric, 0.5]["steps"].middle for row in comparisons.compare(runs, metric, reach=[(metric, *goal)])
+        ]
+
+    assert steps("test_accuracy", 0.5) == steps("reward", ">=", 0.5) == pytest.approx([50, np.inf])
+    assert steps("reward", "<=", 0.5) == [0, 0]
+    with pytest.raises(ValueError, match="reward>=VALUE"):
+        steps("reward", 0.5)
+
+
 @pytest.mark.parametrize(
     ("optimizer", "parts", "size"),
     [

@@ -13,7 +13,7 @@ import pytest
 import trajectories
 from trees import assert_close
 
-from elastic_jax import base, devices, oracles
+from elastic_jax import algorithms, base, devices, oracles
 from elastic_jax._core import descriptions
 from elastic_jax._engine import convolutions, jaxprs
 from elastic_jax._engine.xla import jit_fast_compile
@@ -554,3 +554,11 @@ def test_strategies_are_timed_on_this_machine():
     assert found[0].seconds > 0
     with pytest.raises(TypeError, match="has no strategies"):
         oracles.time_strategies(print, params, problem.data, num_workers=4)
+
+
+@pytest.mark.parametrize("name", ["synchronous_sgd", "parameter_server_sgd"])
+@pytest.mark.parametrize("num_rows", [1, 8])
+def test_a_step_refuses_data_for_another_number_of_workers(name, num_rows, key):
+    algorithm = algorithms.variant(name).build(oracles.from_loss(lambda x, row: (x - row) ** 2), num_workers=4)
+    with pytest.raises(ValueError, match=f"for {num_rows} workers.*num_workers = 4"):
+        jax.eval_shape(algorithm.step, key, algorithm.init(key, jnp.zeros(())), jnp.ones(num_rows))

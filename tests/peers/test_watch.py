@@ -341,7 +341,7 @@ def test_an_exchange_between_backward_and_step_is_d_psgd(tmp_path):
         for optimizer in optimizers:
             optimizer.step()
     assert "combine_first=True" in describe(tmp_path)
-    assert [exit_status("check", tmp_path, "--strict", "--algorithm", name) for name in ("d_psgd", "gossip_sgd")] == [
+    assert [exit_status("check", tmp_path, "--algorithm", name) for name in ("d_psgd", "gossip_sgd")] == [
         0,
         1,
     ]

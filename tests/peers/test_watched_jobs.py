@@ -77,7 +77,7 @@ def test_a_real_job(folder, job, tmp_path):
 
     assert found["method"] or verdict != "agrees" or job == "clamped"
     if named := found["method"]:
-        assert check("--strict", "--algorithm", named["name"], *["--set"] * bool(named["set"]), *named["set"])[0] == 0
+        assert check("--algorithm", named["name"], *["--set"] * bool(named["set"]), *named["set"])[0] == 0
 
 
 def test_the_page_leads_from_the_bug_to_its_diagnosis(tmp_path, monkeypatch, capsys):

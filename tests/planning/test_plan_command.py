@@ -243,12 +243,9 @@ def test_an_input_without_an_effect_gives_a_warning_and_the_same_plan(plan, flag
     assert record["decision"] == without["decision"]
 
 
-def test_of_a_repeated_list_the_last_one_counts(plan):
-    with pytest.warns(UserWarning, match="--period is given twice"):
-        _, record = plan(
-            "--num-parameters 1M --step-seconds 1 --num-workers 4 --algorithm local_sgd --period 2 --period 8"
-        )
-    assert [row["period"] for row in record["rows"]] == [8]
+def test_of_a_repeated_list_all_values_count(plan):
+    _, record = plan("--num-parameters 1M --step-seconds 1 --num-workers 4 --algorithm local_sgd --period 2 --period 8")
+    assert sorted(row["period"] for row in record["rows"]) == [2, 8]
 
 
 @pytest.mark.usefixtures("runs")

@@ -62,12 +62,12 @@ def of_equinox(layer, x, train):
 @pytest.mark.parametrize("apply", [of_nnx, of_linen, of_equinox])
 @pytest.mark.parametrize("layer", ["dropout", "batch normalisation"])
 @pytest.mark.parametrize(("name", "prepare"), [("measure", lambda w, _: w), ("test_measure", None)])
-def test_a_measure_in_training_mode_warns(apply, layer, name, prepare):
+def test_a_measure_in_training_mode_is_refused(apply, layer, name, prepare):
     given = {name: lambda w, x: {"loss": w * apply(layer, x, train)[:, 0]}, "prepare": prepare}
     train = False
     build(**given)
     train = True
-    with pytest.warns(UserWarning, match=f"^{name} has {layer} in training mode"):
+    with pytest.raises(ValueError, match=f"^{name} has {layer} in training mode"):
         build(**given)
 
 
@@ -79,7 +79,7 @@ def test_the_state_of_equinox_and_nnx_is_guarded():
     with pytest.raises(ValueError, match="a running statistic"):
         build(init=lambda _: norm, loss=lambda norm, x: (norm.weight * x).mean())
     state = {"w": nnx.LoRAParam(jnp.ones(())), "table": nnx.Variable(jnp.ones(()))}
-    with pytest.warns(UserWarning, match=r"table'\] .*nnx.Param"):
+    with pytest.raises(ValueError, match=r"table'\] .*nnx.Param"):
         build(init=lambda _: state, loss=lambda own, x: (own["w"][...] * x).mean())
 
 

@@ -341,7 +341,7 @@ def test_a_later_change_of_the_given_arrays_has_no_effect():
 
 @pytest.mark.slow
 def test_a_loss_that_is_no_mean_is_still_noticed():
-    with pytest.warns(UserWarning, match=r"loss changes.*batch"):
+    with pytest.raises(ValueError, match=r"loss changes.*batch"):
         build(loss=lambda head, batch, frozen: errors(head, batch, frozen).sum())
 
 

@@ -136,12 +136,13 @@ RIGHT = {
 @pytest.mark.parametrize("name", WRONG)
 def test_a_loss_that_is_not_the_mean_of_its_examples_is_noticed(name):
     loss, given, message = WRONG[name]
-    with pytest.warns(UserWarning, match=message):
+    with pytest.raises(ValueError, match=f"{message}.*inexact_measure"):
         build(loss, **given)
+    build(loss, **given, allow_faults="inexact_measure")
 
 
 @pytest.mark.parametrize("name", RIGHT)
-def test_other_losses_give_no_warning(name):
+def test_other_losses_are_accepted(name):
     loss, given = RIGHT[name]
     problem = build(loss, **given)
     assert np.isfinite(problem.objective(problem.init(KEY), problem.data))
@@ -196,24 +197,43 @@ def test_a_classifier_with_dropout_is_referred_to_the_recipe():
         classification.from_module(nn.Sequential([nn.Dropout(0.5, deterministic=False), nn.Dense(10)]), num_workers=1)
 
 
-def test_doubtful_states_give_a_warning():
+def test_misused_state_is_refused():
     params, loss = of_linen(nn.BatchNorm(use_running_average=True))
-    with pytest.warns(UserWarning, match=r"batch_stats.*a parameter"):
+    with pytest.raises(ValueError, match=r"batch_stats.*a parameter"):
         build(loss, INPUTS, lambda _: params)
-    with pytest.warns(UserWarning, match=r"fixed key.*takes_key"):
+    with pytest.raises(ValueError, match=r"fixed key.*takes_key"):
         build(lambda x, batch, _: (x * jax.random.normal(KEY, batch.shape)).mean(), INPUTS, **NOISY)
 
     def normalised(own, x, is_running):
         variables = {"params": own, "batch_stats": params["batch_stats"]["layers_0"]}
         return nn.BatchNorm(is_running).apply(variables, x, mutable=["batch_stats"])[0].sum(1) ** 2
 
-    with pytest.warns(UserWarning, match=r"measure .*running statistics"):
+    with pytest.raises(ValueError, match=r"measure .*running statistics"):
         build(
             lambda own, x: normalised(own, x, False).mean(),
             INPUTS,
             lambda _: params["params"]["layers_0"],
             measure=lambda own, x: {"loss": normalised(own, x, True)},
         )
+
+
+@pytest.mark.parametrize("is_problem", [True, False])
+def test_statistics_that_the_optimiser_freezes_can_be_allowed(is_problem, tmp_path):
+    """What is allowed is no part of a run's identity, so a stored run can name it."""
+    params, loss = of_linen(nn.BatchNorm(use_running_average=True))
+    optimizer = optax.selective_transform(optax.sgd(0.1), freeze_mask={"params": False, "batch_stats": True})
+
+    def train(num_steps, allowed):
+        problem = build(loss, INPUTS, lambda _: params, allow_faults=allowed) if is_problem else None
+        oracle = problem.oracle if problem else oracles.from_loss(loss, allow_faults=allowed)
+        algorithm = local_sgd.build(oracle, num_workers=1, period=1, optimizer=optimizer)
+        data = problem.data if problem else INPUTS[None]
+        return run.run(algorithm, params, data, num_steps=num_steps, key=KEY, run_dir=tmp_path).params
+
+    with pytest.raises(ValueError, match="allow_faults='trained_state'"):
+        train(1, "fixed_noise")
+    train(1, "trained_state")
+    assert train(2, ["trained_state", "fixed_noise"])["batch_stats"]["layers_0"]["mean"].tolist() == [0] * 4
 
 
 NOISY = {"takes_key": True, "measure": lambda _, batch: {"loss": batch[:, 0]}}
@@ -256,15 +276,16 @@ def test_a_fixed_mask_is_noticed_under_vmap(drop):
     def loss(x, batch, key=KEY):
         return jax.vmap(lambda row: (x * drop(row, key)).sum())(batch).mean()
 
-    with pytest.warns(UserWarning, match="from a fixed"):
+    with pytest.raises(ValueError, match="from a fixed"):
         build(loss, INPUTS)
+    build(loss, INPUTS, allow_faults="fixed_noise")
     build(loss, INPUTS, **NOISY)
 
 
 def test_the_dropout_of_equinox_with_a_fixed_key_is_noticed_under_vmap():
     import equinox as eqx
 
-    with pytest.raises((ValueError, UserWarning), match="fixed key"):
+    with pytest.raises(ValueError, match="fixed key"):
         build(lambda x, batch: jax.vmap(lambda row: x * eqx.nn.Dropout(0.5)(row, key=KEY))(batch).mean(), INPUTS)
 
 

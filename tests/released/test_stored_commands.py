@@ -31,13 +31,14 @@ WITHOUT_EFFECT = {
     "accelerator",
     "no-engine",
     "details",
+    "on-change",
     "log",
     "style",
     "font",
     "x",
 }
 """Flags that do not change what a folder holds."""
-NO_INTERCEPT = ("--problem-set", "init_scale=1", "intercept=False")
+NO_INTERCEPT = ("--problem-set", "intercept=False")
 OLD_RULES = {
     ("commands_2028980.tar.xz", "demo"): ("--set", "mean_over=workers"),
     **{
@@ -59,7 +60,6 @@ pytestmark = [
     pytest.mark.filterwarnings("ignore:.*continues with other versions or devices than before"),
     pytest.mark.filterwarnings("ignore:(?s).*was started on another machine or with other versions"),
     pytest.mark.filterwarnings("ignore:.*was started with is_halved = False"),
-    pytest.mark.filterwarnings("ignore:--problem-set is given twice"),  # by `NO_INTERCEPT`
 ]
 
 

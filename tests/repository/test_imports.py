@@ -24,7 +24,7 @@ REGISTERED = {
     for package in (*FAMILIES, "elastic_jax.problems", "experiments")
     for name in registry.names(package)
 }
-_NAMES = "_help bench check compare data flags list plan prove reproduce sweep train"
+_NAMES = "_help _repeated bench check compare data flags list plan prove reproduce sweep train"
 COMMANDS = ("", *(f".{name}" for name in _NAMES.split()))
 
 IN_TURN = """

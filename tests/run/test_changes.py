@@ -123,26 +123,76 @@ HIDDEN = {
 @pytest.mark.slow
 @pytest.mark.ci
 @pytest.mark.parametrize(("changed", "is_taken"), [(1, True), (3, True), (4, False)])
-def test_a_change_in_a_later_batch_gives_a_warning_if_the_run_has_taken_it(changed, is_taken, tmp_path):
+def test_a_change_in_a_later_batch_is_refused_if_the_run_has_taken_it(changed, is_taken, tmp_path):
     start(tmp_path, 2, data=(DATA for _ in range(9)))
     for _ in range(2):
         start(tmp_path, 4, data=(DATA for _ in range(9)))
-    with pytest.warns(UserWarning, match=r"data.* 4 steps .*changed") if is_taken else nullcontext():
+    with pytest.raises(run.ConfigMismatch, match=r"data.* 4 steps .*changed") if is_taken else nullcontext():
         start(tmp_path, 6, data=(DATA * (1.0 + (t == changed)) for t in range(9)))
+    start(tmp_path, 8, data=(DATA * (1.0 + (t == changed)) for t in range(9)), on_change="continue")
 
 
 @pytest.mark.slow
 @pytest.mark.ci
 @pytest.mark.parametrize("name", HIDDEN)
-def test_a_change_that_the_record_cannot_show_gives_a_warning(name, tmp_path):
-    """Other warnings are errors. It comes at each start, since the results of the first one are still there."""
+def test_a_change_that_the_record_cannot_show_is_refused(name, tmp_path):
+    """Also after the run has gone on with it, since the first steps are still those of the old function."""
     what, make = HIDDEN[name]
     start(tmp_path, 1, **make(1.0))
     start(tmp_path, 2, **make(1.0))
     for _ in range(2):
-        with pytest.warns(UserWarning, match=f"these have changed .* began: .*{what}"):
+        with pytest.raises(run.ConfigMismatch, match=f"these have changed .* began: .*{what}.*on_change"):
             start(tmp_path, 2, **make(2.0))
+        start(tmp_path, 2, **make(2.0), on_change="continue")
     start(tmp_path, 2, **make(1.0))
+
+
+def with_loss(function):
+    """Return a run whose loss has the same name whatever it computes, as after an edit."""
+    return with_oracle(oracles.from_loss(in_a_closure(function)))
+
+
+def edit_record(folder, edit):
+    stored = json.loads((folder / "config.json").read_text())
+    edit(stored)
+    (folder / "config.json").write_text(json.dumps(stored))
+
+
+@pytest.mark.slow
+@pytest.mark.ci
+def test_a_loss_that_is_only_rewritten_resumes(tmp_path):
+    start(tmp_path, 2, **with_loss(penalised(1.0)))
+    resumed = start(tmp_path, 4, **with_loss(lambda x, batch: jnp.sum(2 * x * (x - batch) + batch * batch)))
+    np.testing.assert_allclose(resumed.params, start(None, 4, **with_loss(penalised(1.0))).params)
+
+
+@pytest.mark.slow
+@pytest.mark.ci
+def test_a_loss_is_compared_by_its_values_under_another_jax(tmp_path):
+    def traced_by_another_jax(stored):
+        stored["checksums"] = dict.fromkeys(stored["checksums"], "crc32 00000000 with jax 0.9.0")
+
+    start(tmp_path, 2, **with_loss(penalised(1.0)))
+    edit_record(tmp_path, traced_by_another_jax)
+    with pytest.raises(run.ConfigMismatch, match="began: the loss"):
+        start(tmp_path, 4, **with_loss(lambda x, batch: 1.1 * penalised(1.0)(x, batch)))
+    start(tmp_path, 4, **with_loss(penalised(1.0)))
+
+
+@pytest.mark.slow
+def test_a_folder_without_values_of_its_loss_warns(tmp_path):
+    start(tmp_path, 2, **with_oracle(oracles.from_loss(penalised(1.0))))
+    edit_record(tmp_path, lambda stored: stored.pop("loss_values"))
+    for _ in range(2):
+        with pytest.warns(UserWarning, match="began: the loss"):
+            start(tmp_path, 2, **with_oracle(oracles.from_loss(penalised(2.0))))
+
+
+@pytest.mark.slow
+def test_a_mesh_that_the_oracle_is_given_later_is_no_change(tmp_path):
+    mesh = devices.make_mesh(2)
+    for num_steps, given in ((1, None), (2, mesh)):
+        start(tmp_path, num_steps, **with_oracle(oracles.from_loss(penalised(1.0), mesh=given)), mesh=mesh)
 
 
 @pytest.mark.slow
@@ -158,7 +208,7 @@ def test_a_run_that_only_the_plain_loop_can_trace_says_that_it_is_not_compared(t
 @pytest.mark.slow
 def test_a_loss_is_compared_on_another_mesh(tmp_path):
     start(tmp_path, 1, **HIDDEN["a number"][1](1.0))
-    with pytest.warns(UserWarning, match="1 -> 2 devices"), pytest.warns(UserWarning, match=r"began: the loss\. "):
+    with pytest.raises(run.ConfigMismatch, match=r"began: the loss\. "):
         start(tmp_path, 2, **HIDDEN["a number"][1](2.0), mesh=devices.make_mesh(2))
 
 
@@ -170,7 +220,7 @@ def test_the_loss_of_a_sweep_is_compared(tmp_path):
 
     sweep(1.0)
     sweep(1.0)
-    with pytest.warns(UserWarning, match="began: the loss"):
+    with pytest.raises(run.ConfigMismatch, match="began: the loss"):
         sweep(2.0)
 
 
@@ -181,7 +231,7 @@ def test_the_content_of_a_file_that_a_part_has_read_is_compared(tmp_path):
         return k_async_sgd.build(ORACLE, num_workers=N, num_awaited=1, clock=clocks.from_csv(tmp_path / "times.csv"))
 
     start(tmp_path / "run", 2, replayed(1))
-    with pytest.raises((run.ConfigMismatch, UserWarning), match=r"clock|the step"):
+    with pytest.raises(run.ConfigMismatch, match=r"clock|the step"):
         start(tmp_path / "run", 4, replayed(5))
 
 
@@ -220,7 +270,7 @@ def test_a_folder_that_knows_only_the_wrapped_functions_resumes(wrap, tmp_path):
     """An algorithm without the fields is recorded as 0.2.0 did: with `jit` as the variant "functools"."""
     start(tmp_path, 2, base.Algorithm(*wrap(ef21(0.25))[:10]))
     stored = json.loads((tmp_path / "config.json").read_text())
-    del stored["checksums"]
+    del stored["checksums"], stored["loss_values"]
     (tmp_path / "config.json").write_text(json.dumps(stored))
     np.testing.assert_array_equal(start(tmp_path, 4, wrap(ef21(0.25))).params, start(None, 4, ef21(0.25)).params)
     with pytest.raises(run.ConfigMismatch):

@@ -49,10 +49,22 @@ def test_each_seed_has_its_own_loader_also_after_resuming(tmp_path):
     train(start, loader, num_steps=2, run_dir=tmp_path / "own", **options)
     resumed = train(start, loader, run_dir=tmp_path / "own", **options)
     assert numbers(resumed) == pytest.approx([numbers(train(start, loader(seed)))[0] for seed in range(2)])
-    with pytest.warns(UserWarning, match="same batches"):
-        train(init, loader(0), run_dir=tmp_path / "shared", **options)
+    with pytest.raises(ValueError, match="share_batches"):
+        train(init, (batch for batch in loader(0)), **options)
+    train(init, loader(0), run_dir=tmp_path / "shared", share_batches=True, **options)
     table = comparisons.table(comparisons.compare(comparisons.read([tmp_path])))
     assert table[-1].cells == ["the start", "the split and the batches"]
+
+
+def test_each_seed_draws_its_own_batches_from_the_same_shards():
+    def batches():
+        return data.batches(np.arange(64, dtype=np.float32), num_workers=2, batch_size=2, split="in_order")
+
+    start = init(jax.random.key(0))
+    own, shared = (numbers(train(start, batches(), seeds=3, share_batches=each)) for each in (False, True))
+    assert (len(set(own)), len(set(shared))) == (3, 1)
+    assert own[0] == pytest.approx(shared[0])
+    assert (next(batches().of_seed(2)) // 32).tolist() == [[0, 0], [1, 1]]
 
 
 @pytest.mark.parametrize("dtype", ["float32", pytest.param("bfloat16", marks=pytest.mark.slow)])

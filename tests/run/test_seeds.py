@@ -195,8 +195,7 @@ def test_a_stored_run_whose_counters_differ_keeps_them(tmp_path):
     start(algorithm, seeds=3, num_steps=4, run_dir=tmp_path)
     is_first = False
     jax.clear_caches()
-    with pytest.warns(UserWarning, match="have changed .*: the first state"):
-        resumed = start(algorithm, seeds=3, run_dir=tmp_path)
+    resumed = start(algorithm, seeds=3, run_dir=tmp_path, on_change="continue")
     assert len(set(whole.state.ticks.tolist())) > 1
     jax.tree.map(np.testing.assert_array_equal, resumed.state, whole.state)
 

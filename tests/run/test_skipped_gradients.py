@@ -210,11 +210,11 @@ def test_the_checks_of_an_own_loop_count_the_skips(is_around):
     assert "violated" not in answer
 
 
-def test_what_the_guard_cannot_help_gets_a_warning():
+def test_what_the_guard_cannot_help_is_named():
     zeroing = optax.chain(optax.zero_nans(), SGD)
-    with pytest.warns(UserWarning, match=r"error feedback.*`optax.zero_nans`"):
+    with pytest.raises(ValueError, match=r"error feedback.*`optax.zero_nans`"):
         TOP_K(oracle, num_workers=4, optimizer=zeroing)
-    with pytest.warns(UserWarning, match="before `optax.zero_nans`"):  # a mask hides it until the first step
+    with pytest.raises(ValueError, match=r"before `optax\.zero_nans`"):  # a mask hides it until the first step
         simulator(TOP_K, optax.masked(zeroing, {"bias": True, "kernel": True}))(KEY[None], overflows(0)[:1])
     with pytest.warns(UserWarning, match=r"outer_optimizer of outer_optimizer_sgd skips.*`optimizer`"):
         ej.presets.diloco(oracle, num_workers=4, outer_optimizer=SKIPPING)

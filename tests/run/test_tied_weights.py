@@ -1,4 +1,4 @@
-"""An array that stands twice in the parameters gets a warning that names both places."""
+"""An array that stands twice in the parameters is refused, and the error names both places."""
 
 import jax
 import jax.numpy as jnp
@@ -28,18 +28,16 @@ def train(params):
     [lambda: (TABLE, TABLE), lambda: (TABLE[:], TABLE[:]), lambda: (TABLE, TABLE.T), lambda: (jnp.array(TABLE),) * 2],
     ids=["one array", "two views", "transposed", "JAX"],
 )
-def test_an_own_loop_warns(tie):
-    with pytest.warns(UserWarning, match=BOTH) as caught:
+def test_an_own_loop_refuses(tie):
+    with pytest.raises(ValueError, match=BOTH):
         replicate(dict(zip(("wte", "lm_head"), tie(), strict=True)))
-    assert [each.filename for each in caught] == [__file__]
 
 
 @pytest.mark.parametrize("as_function", [False, pytest.param(True, marks=pytest.mark.slow)])
-def test_a_run_warns(as_function):
+def test_a_run_refuses(as_function):
     params = {"wte": TABLE, "lm_head": TABLE}
-    with pytest.warns(UserWarning, match=BOTH) as caught:
+    with pytest.raises(ValueError, match=BOTH):
         train((lambda _: params) if as_function else params)
-    assert [each.filename for each in caught] == [__file__]
 
 
 def test_copies_other_rows_and_shared_zeros_are_no_ties():

@@ -5,7 +5,7 @@ Such changes happen inside functions, and in a loader's data.
 The checksum of a function covers the operations that JAX traces, with all their
 constants. A changed number is therefore detected wherever it is used. The checksum also
 changes if the same mathematics is written differently, or is traced by another version
-of JAX.
+of JAX. So a run also stores values of its loss and gradient, see `loss_values`.
 """
 
 import zlib
@@ -36,6 +36,7 @@ VERSIONS = ("jax", "optax")
 SOURCES = ("optimizers.py", "stacked.py", "_core/products.py")
 """Files of this library that decide which operations are traced."""
 BATCHES = "the examples, split, batch size or seed of data.batches"
+LOSS, FIRST_BATCH = "the loss", "the first batch of the data"
 MAX_BYTES = 2**30
 """Bytes to read from a larger host array of examples, as evenly spaced rows."""
 
@@ -57,6 +58,7 @@ def function_checksums(
         data: the data that a step gets.
     """
     algorithm = program.algorithm
+    oracle = base.hyper_parameters(described).get("oracle")
     data = packing.shapes(data)
     jax_version = f"jax {jax.__version__}"
     with jax.disable_jit(False), _engine.choices.plain():
@@ -70,13 +72,13 @@ def function_checksums(
         for name, metric in program.metrics:
             if not descriptions.is_plain_call(metric):
                 programs[f"the metric {name!r}"] = _program.trace_metric(program, metric, key, state, data)
-        loss = oracles._user_loss_jaxpr(base.hyper_parameters(described).get("oracle"), params, data)
+        loss = oracles._user_loss_jaxpr(oracle, params, data)
 
-    sums = {
-        what: _checksum_lines(_engine.jaxprs.lines(jaxpr), f"{jax_version}, {_describe_devices(program.mesh)}")
-        for what, jaxpr in programs.items()
-    }
-    return sums if loss is None else {"the loss": _checksum_lines(_engine.jaxprs.lines(loss), jax_version), **sums}
+    condition = f"{jax_version}, {_describe_devices(program.mesh)}"
+    if getattr(oracle, "keywords", {}).get("mesh") is not None:  # otherwise it finds its mesh only in the loop
+        condition += ", given to the oracle"
+    sums = {what: _checksum_lines(_engine.jaxprs.lines(jaxpr), condition) for what, jaxpr in programs.items()}
+    return sums if loss is None else {LOSS: _checksum_lines(_engine.jaxprs.lines(loss), jax_version), **sums}
 
 
 def loader_checksums(batches: Iterator[PyTree], first: PyTree, mesh: Mesh | None) -> dict[str, str]:
@@ -91,11 +93,7 @@ def loader_checksums(batches: Iterator[PyTree], first: PyTree, mesh: Mesh | None
     position = get_state() if callable(get_state) else {"next_index": 1}
     position = position.get("next_index", position) if isinstance(position, dict) else position
     leaves = [text for leaf in jax.tree.leaves(first) for text in checksums.checksum_copies(leaf)[:1]]
-    sums = {
-        "the first batch of the data": _checksum_lines(
-            leaves, f"the loader at {zlib.crc32(repr(position).encode()):08x}"
-        )
-    }
+    sums = {FIRST_BATCH: _checksum_lines(leaves, f"the loader at {zlib.crc32(repr(position).encode()):08x}")}
     if isinstance(batches, Batches):
         is_alone = processes.num_in(mesh) == 1  # else the layout decides whose examples these are
         layout = "one process" if is_alone else f"{processes.num_in(mesh)} processes, {_describe_devices(mesh)}"

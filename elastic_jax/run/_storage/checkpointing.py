@@ -696,9 +696,13 @@ def suppress_repeated_errors() -> Iterator[None]:
         sys.unraisablehook = original_hook
 
 
-def should_log(record: logging.LogRecord) -> bool:
-    """Return False for log records that repeat an error which orbax also raises.
+_UNNEEDED_NEWS = ("Waiting for previous save", "Cannot use OCDBT transactions")
 
-    Such records have a traceback, or are about waiting for the previous save.
+
+def should_log(record: logging.LogRecord) -> bool:
+    """Return False for log records of orbax that users cannot act on.
+
+    Those with a traceback repeat an error that orbax also raises. Transactions of OCDBT
+    are not needed, since a checkpoint only counts once its folder has been renamed.
     """
-    return record.exc_info is None and not str(record.msg).startswith("Waiting for previous save")
+    return record.exc_info is None and not str(record.msg).startswith(_UNNEEDED_NEWS)

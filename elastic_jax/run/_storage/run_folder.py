@@ -17,7 +17,7 @@ import platform
 import re
 import sys
 import warnings
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -32,7 +32,7 @@ from elastic_jax._io import files
 from elastic_jax._migrations import resuming
 from elastic_jax._reports import provenance
 from elastic_jax.base import PyTree
-from elastic_jax.run._storage import changes
+from elastic_jax.run._storage import changes, loss_values
 from elastic_jax.run._storage.comparison import differences
 from elastic_jax.run._storage.run_records import Records, to_plain_data, without_changeable
 
@@ -45,8 +45,16 @@ LOCK = "lock"
 _HELD = "lock.held"
 """Lock file used instead of `LOCK` on storage without `flock`."""
 OWNER = "process.json"
+LOSS_VALUES = "loss_values"
+"""Entry of `CONFIG`. Runs of 0.6.0 and earlier lack it, and only warn of a changed function."""
 CHECKSUM = re.compile(r'"(.*float\d*\[.*\]) crc32 \w+" -> "\1 crc32 \w+"$')
 """Matches a difference between two float arrays that are recorded only as checksums."""
+
+
+AFTER_A_CHANGE = (
+    "Use another folder, or undo the change. To keep the stored steps and go on with the change, pass "
+    "on_change='continue' (--on-change continue)"
+)
 
 
 class ConfigMismatch(ValueError):  # noqa: N818  (it names what was found)
@@ -175,9 +183,13 @@ def open_folder(folder: Path, config: Records | Mapping[str, Any]) -> None:
     sums = config.checksums if isinstance(config, Records) else {}
     old_sums = {} if stored is None else stored.get("checksums", {})
     record["checksums"] = changes.merge_checksums(old_sums, sums)
+    if stored is None and isinstance(config, Records):
+        record[LOSS_VALUES] = config.measure_loss()
     if stored is not None:
+        record |= {LOSS_VALUES: stored[LOSS_VALUES]} if LOSS_VALUES in stored else {}
         _check_same_config(folder, stored, record, config)
-        _report_changed_checksums(folder, changes.find_changes(old_sums, sums), stored["environment"], environment)
+        if isinstance(config, Records):
+            _check_same_functions(folder, stored, environment, config)
         earlier = stored.get("earlier_environments", [])
         if stored["environment"] != environment:
             earlier = [*earlier, stored["environment"]]
@@ -208,6 +220,8 @@ def _check_same_config(
         return
 
     lines = "\n  ".join(mismatches)
+    if any(line.startswith("own_loaders") for line in mismatches) and not stored["run"].get("own_loaders"):
+        lines += "\nIts seeds share one loader; to go on with that, pass share_batches=True"
     if _rounds_alike(stored["environment"], record["environment"]) or not all(map(CHECKSUM.search, mismatches)):
         raise ConfigMismatch(
             f"{folder} holds a run with another configuration; use another folder, or the old settings:\n  {lines}"
@@ -218,17 +232,23 @@ def _check_same_config(
     )
 
 
-def _report_changed_checksums(
-    folder: Path, changed: Sequence[str], old: Mapping[str, Any], new: Mapping[str, Any]
-) -> None:
-    """Refuse changed data, and warn of changed functions.
-
-    A changed function is allowed, since it may compute the same thing in another way.
-    """
+def _check_same_functions(folder: Path, stored: Mapping[str, Any], new: Mapping[str, Any], records: Records) -> None:
+    """Refuse data and functions that have changed. Warn if the cause may be another version of the library."""
+    old = stored["environment"]
+    changed = changes.find_changes(stored.get("checksums", {}), records.checksums)
     if changes.BATCHES in changed and _rounds_alike(old, new):
         raise ConfigMismatch(
             f"{folder} holds a run with other data: {changes.BATCHES} differ; use another folder, or the old data"
         )
+    if records.on_change == "continue":
+        return
+
+    if LOSS_VALUES in stored:
+        changed = _apart_from_rewriting(changed, stored, records)
+        if changed and (old.get("versions") == new["versions"] or {changes.LOSS, changes.FIRST_BATCH} & {*changed}):
+            raise ConfigMismatch(
+                f"these have changed since the run in {folder} began: {'; '.join(changed)}. {AFTER_A_CHANGE}"
+            )
     if changed:
         is_same = all(old.get(name) == new[name] for name in ("commit", "machine", "versions"))
         _warn(
@@ -236,6 +256,21 @@ def _report_changed_checksums(
             "now computes something else, delete that folder or use another one"
             + ("" if is_same else ". The cause may also be the other machine, or other versions")
         )
+
+
+def _apart_from_rewriting(changed: list[str], stored: Mapping[str, Any], records: Records) -> list[str]:
+    """Return what has changed, with the loss judged by its values wherever its checksum is not the same."""
+    old_sum, new_sum = (sums.get(changes.LOSS) for sums in (stored["checksums"], records.checksums))
+    old_batch, new_batch = (sums.get(changes.FIRST_BATCH) for sums in (stored["checksums"], records.checksums))
+    if old_sum == new_sum or old_batch != new_batch or stored[LOSS_VALUES] is None:
+        return changed
+    if (values := records.measure_loss()) is None:
+        return changed
+    tolerance = loss_values.TIGHT if changes.LOSS in changed else loss_values.LOOSE
+    if not loss_values.agree(stored[LOSS_VALUES], values, tolerance):
+        return list(dict.fromkeys([changes.LOSS, *changed]))
+    # a rewritten loss also changes the checksums of the step and the metrics that call it
+    return [] if changes.LOSS in changed else changed
 
 
 def _warn(message: str) -> None:
@@ -319,7 +354,7 @@ def _warn_environment_changed(folder: Path, old: Mapping[str, Any], new: Mapping
 
     Other versions or devices may round differently.
     """
-    old_checksums = old["environment"].get("files", {})
+    old_checksums = {} if LOSS_VALUES in old else old["environment"].get("files", {})
     for name, checksum in new["environment"].get("files", {}).items():
         if old_checksums.get(name, checksum) != checksum:
             _warn(

@@ -73,7 +73,7 @@ def strip_entries(data: Any, names: Collection[str]) -> Any:
 
 def without_changeable(run: Mapping[str, Any]) -> dict[str, Any]:
     """Return a record without what may differ when its run is resumed."""
-    return dict(strip_entries(drop_entries(run, (*MAY_CHANGE, "backend")), {"mesh"}))
+    return dict(strip_entries(drop_entries(run, (*MAY_CHANGE, "backend")), {"mesh", "allow_faults"}))
 
 
 def to_plain_data(config: Mapping[str, Any]) -> dict[str, Any]:
@@ -101,6 +101,10 @@ class Records(NamedTuple):
     """Checksums of what the settings cannot show, see `changes`."""
     data: PyTree = ()
     """The data that a step gets; only their shapes matter."""
+    measure_loss: Callable[[], list[float] | None] = lambda: None
+    """Returns the values of `loss_values`, if the run can have them."""
+    on_change: str = "raise"
+    """As in `run.run`."""
 
     def whole(self) -> dict[str, Any]:
         """Return the complete record."""

@@ -56,7 +56,7 @@ def test_the_method_that_is_named_passes(tmp_path, make, method):
     folder = jobs.run(tmp_path / "run", make())
     named = jobs.check(folder)["method"]
     assert " ".join([named["name"], *named["set"]]).startswith(method)
-    found = jobs.check(folder, "--strict", "--algorithm", named["name"], "--set", *named["set"])
+    found = jobs.check(folder, "--algorithm", named["name"], "--set", *named["set"])
     assert (found["status"], found["verdict"]) == (0, "agrees"), found["text"]
     assert says(found["lines"][-1], UNCHECKED)
     assert documented.lacking("check run.npz --algorithm", found | {"difference": None}) == []
@@ -174,18 +174,16 @@ def test_workers_that_never_differ_do_not_pass(tmp_path):
 
 
 @pytest.mark.ci
-def test_strict_makes_undecided_exit_with_1(tmp_path):
+def test_undecided_has_an_exit_status_of_its_own(tmp_path):
     folder = jobs.run(tmp_path / "run", jobs.outer(8), num_steps=8)
     found = jobs.check(folder, *DILOCO)
-    assert (found["status"], found["verdict"], found["steps_needed"]) == (0, "undecided", 9)
-    assert exit_status("check", folder, "--strict", *DILOCO) == 1
-    assert exit_status("check", folder, "--strict") == 0
+    assert (found["status"], found["verdict"], found["steps_needed"]) == (3, "undecided", 9)
+    assert exit_status("check", folder) == 0
 
     np.savez(path := tmp_path / "run.npz", params=np.ones((3, 2)), views=np.ones((2, 4, 2)), grads=np.zeros((2, 4, 2)))
-    assert [exit_status("check", path, *flags, *DILOCO) for flags in ([], ["--strict"])] == [0, 1]
+    assert exit_status("check", path, *DILOCO) == 3
     np.savez(path, params=np.ones((3, 2)))
-    assert [exit_status("check", path, *flags) for flags in ([], ["--strict"])] == [0, 1]
-    assert exit_status("check", "local_sgd", "--strict") == 2
+    assert exit_status("check", path) == 3
 
 
 def elastic_averaging(pull):
