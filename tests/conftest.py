@@ -21,10 +21,9 @@ jax.config.update("jax_numpy_dtype_promotion", "strict")
 
 
 def pytest_configure(config):
-    """Most tests try every optimiser with every variant, or take only a few steps; those of a warning ask for it."""
+    """Most tests take only a few steps; those of a warning ask for it."""
     config.addinivalue_line("filterwarnings", "ignore:the run never (completes a period|leaves its warm-up)")
     config.addinivalue_line("filterwarnings", "ignore:the run never changed the server")  # some have gradients of 0
-    config.addinivalue_line("filterwarnings", "ignore:.* gives each worker its own optimiser")
 
 
 def pytest_collection_finish():

@@ -1,4 +1,4 @@
-"""Warnings for variants in which nonlinear worker optimisers change the method."""
+"""Checks for variants in which nonlinear worker optimisers change the method."""
 
 from __future__ import annotations
 
@@ -22,10 +22,7 @@ STALE = "data_parallel_sgd, or, with stale gradients, parameter_server_sgd or k_
 def checked(
     algorithm: Algorithm, optimizer: optax.GradientTransformation, is_meant: bool, instead: str = "data_parallel_sgd"
 ) -> Algorithm:
-    """Warn if the workers' optimisers do not act like a single optimiser.
-
-    `is_meant` turns the warning off.
-    """
+    """Refuse workers' optimisers that do not act like a single one, unless that `is_meant`."""
     if arguments.flag("own_optimizers", is_meant):
         return algorithm
     text = (
@@ -34,7 +31,7 @@ def checked(
         "data-parallel training, and can be much worse if the workers' data differ. For one optimiser on the mean "
         f"gradient, use {instead}; if one for each worker is meant, pass own_optimizers=True"
     )
-    return _warn_if_nonlinear(algorithm, optimizer, text)
+    return _report_if_nonlinear(algorithm, optimizer, text, is_refused=True)
 
 
 def check_fixed_point(algorithm: Algorithm, optimizer: optax.GradientTransformation) -> Algorithm:
@@ -48,11 +45,13 @@ def check_fixed_point(algorithm: Algorithm, optimizer: optax.GradientTransformat
         "(like Adam, clipping or Muon), which can move the fixed point away from the optimum if the workers' data "
         "differ. Use SGD, with or without momentum; or gradient_tracking_sgd, which corrects before its optimiser"
     )
-    return _warn_if_nonlinear(algorithm, optimizer, text)
+    return _report_if_nonlinear(algorithm, optimizer, text, is_refused=False)
 
 
-def _warn_if_nonlinear(algorithm: Algorithm, optimizer: optax.GradientTransformation, text: str) -> Algorithm:
-    """Warn once if the optimiser is not linear in the gradients; return the algorithm.
+def _report_if_nonlinear(
+    algorithm: Algorithm, optimizer: optax.GradientTransformation, text: str, *, is_refused: bool
+) -> Algorithm:
+    """Refuse an optimiser that is not linear in the gradients, or warn of it once; return the algorithm.
 
     The optimiser is first tried on a single matrix. An optimiser that treats leaves by
     name or shape may be nonlinear only on the real parameters, so `init` tries again.
@@ -65,15 +64,17 @@ def _warn_if_nonlinear(algorithm: Algorithm, optimizer: optax.GradientTransforma
     init = _Init(bound.func, **bound.keywords)
     init.optimizer = optimizer
     init.text = text
+    init.is_refused = is_refused
     init.check(jax.ShapeDtypeStruct((2, 2), jnp.float32), stacklevel=5)
     return algorithm._replace(init=init)
 
 
 class _Init(partial[Any]):
-    """An algorithm's `init` that gives the warning, unless it was given already."""
+    """An algorithm's `init` that checks the optimiser, unless it has warned already."""
 
     optimizer: optax.GradientTransformation
     text: str
+    is_refused: bool
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
         state = super().__call__(*args, **kwargs)
@@ -84,6 +85,8 @@ class _Init(partial[Any]):
         is_linear = True
         with contextlib.suppress(Exception):  # it needs other parameters; `init` reports those that do not fit
             is_linear = not self.text or _engine.linearity.is_linear(self.optimizer, params)
+        if not is_linear and self.is_refused:
+            raise ValueError(self.text)
         if not is_linear:
             text = self.text
             self.text = ""

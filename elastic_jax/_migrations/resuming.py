@@ -52,7 +52,8 @@ def obstacles(config: Mapping[str, Any], records: Records, run: Mapping[str, Any
 
     # The old values are compared as arguments, wherever the call has named them.
     flags = dict(records.config)
-    for flag, names in {"set": old_values, "problem_set": ["intercept"] * rules.has_no_intercept(stored)}.items():
+    named = [*old_values, *rules.CHANGED_DEFAULTS]
+    for flag, names in {"set": named, "problem_set": ["intercept"] * rules.has_no_intercept(stored)}.items():
         if names and flag in flags:
             had = (stored.get("config") or {}).get(flag, ())
             flags[flag] = [text for text in flags[flag] if text in had or assignments.split(text)[0] not in names]

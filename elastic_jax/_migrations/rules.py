@@ -20,6 +20,8 @@ from elastic_jax.run._storage import changes
 
 OLD_RULES = "old_rules"
 """Entry in which versions up to 0.6.0 list the old values with which they have resumed a run."""
+CHANGED_DEFAULTS = ("own_optimizers",)
+"""Arguments that a call has to name to get what a stored run got by default."""
 
 
 def begun_with(run: Mapping[str, Any], corrected: Mapping[str, Any]) -> dict[str, Any]:

@@ -10,10 +10,12 @@ import numpy as np
 import optax
 import pytest
 import trajectories
+from commands import exit_status
 from trajectories import QUADRATIC
 
-from elastic_jax import algorithms, compressors, devices, oracles, run
+from elastic_jax import algorithms, compressors, devices, oracles
 from elastic_jax._engine import linearity
+from elastic_jax._methods import worker_optimizers
 from elastic_jax.algorithms import data_parallel_sgd, synchronous_sgd
 
 pytestmark = pytest.mark.slow
@@ -161,41 +163,44 @@ def warned(build, key, params=None, **arguments):
     return said[:num_of_build], said[num_of_build:]
 
 
-WARNING = {
+REFUSING = {
     name: module
     for name, module in algorithms.variants().items()
     if "own_optimizers" in inspect.signature(module.build).parameters
 }
 
 
-@pytest.mark.parametrize("name", WARNING)
-def test_a_variant_with_own_optimizers_warns_once_unless_that_is_meant(name, key):
-    build, adam = WARNING[name].build, NOT_LINEAR["adam"]
-    (said,), later = warned(build, key, optimizer=adam)
-    assert (said.filename, later) == (__file__, [])
-    assert all(words in str(said.message) for words in (name, "worker its own", "data_parallel_sgd"))
+@pytest.mark.parametrize("name", REFUSING)
+def test_a_variant_with_own_optimizers_refuses_adam_unless_that_is_meant(name, key):
+    build, adam = REFUSING[name].build, NOT_LINEAR["adam"]
+    with pytest.raises(ValueError, match=f"^{name} .*data_parallel_sgd.*own_optimizers=True"):
+        build(QUADRATIC, num_workers=4, optimizer=adam)
     for quiet in ({"optimizer": MOMENTUM}, {"optimizer": adam, "own_optimizers": True}, {}):
         assert warned(build, key, **quiet) == ([], [])
 
 
-def test_every_synchronous_variant_with_own_optimizers_warns():
+def test_every_synchronous_variant_with_own_optimizers_has_the_argument():
     """A variant that is synchronous SGD at some arguments, without local parameters, invites the mistake."""
     for name, module in algorithms.families()["synchronous"].items():
-        assert (name in WARNING) == ("opt_states" in module.State._fields and module.SGD_LIMIT is not None), name
+        assert (name in REFUSING) == ("opt_states" in module.State._fields and module.SGD_LIMIT is not None), name
 
 
-def test_one_worker_is_not_warned(key):
+def test_one_worker_is_not_refused(key):
     assert warned(synchronous_sgd.build, key, num_workers=1, optimizer=CLIPPED) == ([], [])
 
 
 def test_an_optimizer_for_named_leaves_is_judged_on_the_real_parameters(key):
     by_name = optax.partition({"a": optax.adam(0.1), "b": MOMENTUM}, {"bias": "a", "kernel": "b"})
-    early, late = warned(synchronous_sgd.build, key, {"bias": jnp.zeros(1), "kernel": jnp.zeros(2)}, optimizer=by_name)
-    assert (len(early), len(late)) == (0, 1)
+    algorithm = synchronous_sgd.build(QUADRATIC, num_workers=4, optimizer=by_name)
+    with pytest.raises(ValueError, match="own_optimizers"):
+        algorithm.init(key, {"bias": jnp.zeros(1), "kernel": jnp.zeros(2)})
 
 
-def test_a_run_resumes_after_the_warning_is_switched_off(tmp_path):
-    for num_steps, is_meant in ((2, False), (4, True)):
-        algorithm = synchronous_sgd.build(QUADRATIC, num_workers=4, optimizer=CLIPPED, own_optimizers=is_meant)
-        result = run.run(algorithm, jnp.zeros(1), TARGETS, num_steps=num_steps, key=jax.random.key(0), run_dir=tmp_path)
-    assert result.num_steps == 4
+@pytest.mark.slow
+def test_a_command_that_began_without_the_argument_resumes_with_it(tmp_path, monkeypatch):
+    words = f"train --algorithm synchronous_sgd --problem quadratic --run-dir {tmp_path} --set optimizer=adam(0.1)"
+    with monkeypatch.context() as earlier:
+        earlier.setattr(worker_optimizers, "checked", lambda algorithm, *_: algorithm)
+        assert exit_status(*words.split(), "--num-steps", 2) == 0
+    assert exit_status(*words.split(), "--num-steps", 4) == 2
+    assert exit_status(*words.split(), "own_optimizers=True", "--num-steps", 4) == 0

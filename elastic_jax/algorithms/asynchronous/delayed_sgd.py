@@ -166,7 +166,7 @@ def build(
             before the optimiser; default none.
         own_optimizers: pass True to confirm that each worker should have its own
             optimiser. Otherwise an optimiser that is not linear in the gradients, such
-            as Adam, gives a warning, because the method then differs from
+            as Adam, is refused, because the method then differs from
             `data_parallel_sgd`.
 
     Raises:

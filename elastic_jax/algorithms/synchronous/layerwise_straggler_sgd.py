@@ -187,7 +187,7 @@ def build(
             Lists of arrays keep their order either way.
         own_optimizers: pass True to confirm that you want one optimiser per worker.
             Otherwise an optimiser that is not linear in the gradients, such as Adam,
-            gives a warning, because the method then differs from `data_parallel_sgd`.
+            is refused, because the method then differs from `data_parallel_sgd`.
 
     Raises:
         TypeError, ValueError: an argument is invalid. The message names the argument,

@@ -44,7 +44,7 @@ SHOWN = ("algorithm", "arguments", "measures", "metrics", "optimizers", *DERIVED
 They show the values bound in the algorithm and its metrics, and the settings of its
 optimisers.
 """
-_ONLY_WARN = frozenset({"own_optimizers"})
+_WITHOUT_EFFECT = frozenset({"own_optimizers"})
 """Arguments of `build` that do not affect the results."""
 
 
@@ -157,7 +157,7 @@ def names_in_build(algorithm: Algorithm) -> set[str]:
     """Return the argument names of a library variant; an empty set for any other."""
     module = base.module_of(algorithm)
     is_ours = module.__name__.startswith(f"{descriptions.LIBRARY}.algorithms.")
-    return set(inspect.signature(module.build).parameters) - _ONLY_WARN if is_ours else set()
+    return set(inspect.signature(module.build).parameters) - _WITHOUT_EFFECT if is_ours else set()
 
 
 def _record_arguments(algorithm: Algorithm, values: Mapping[str, Any], describe: Describe) -> dict[str, Any]:
