@@ -92,6 +92,7 @@ VALUES: Mapping[str, Any] = {
 _LEAVING = {"members": members.random(4, 2)}
 TOGETHER: Parts = {
     "penalty": {"penalty": 1 / cases.STEP_SIZE, "step_size": None},
+    "balanced": {"topology": topologies.star, "balanced": False},
     "mean_over": {"compressor": compressors.top_k(0.25), "mean_over": "senders"},
     "first_group_exchange": {"first_exchange": 19, "first_group_exchange": 11},
     "min_members": {**_LEAVING, "min_members": 3},
@@ -114,7 +115,7 @@ def non_default_settings() -> list[Setting]:
 def _non_default_arguments(parameter: inspect.Parameter) -> Mapping[str, Any]:
     """Return the arguments that give `parameter` a non-default value, or {} if this module does not list one."""
     name = parameter.name
-    if isinstance(parameter.default, bool):
+    if isinstance(parameter.default, bool) and name not in TOGETHER:
         return {name: not parameter.default}
     return TOGETHER.get(name) or ({name: VALUES[name]} if name in VALUES else {})
 

@@ -77,7 +77,7 @@ def _bare(records: Records) -> Iterator[Records]:
 
 
 def _differences(config: Mapping[str, Any], records: Records, run: Mapping[str, Any]) -> list[str]:
-    old, new = drop_entries(config["run"], (rules.OLD_RULES,)), to_plain_data(run)
+    old, new = drop_entries(rules.with_effective_balancing(config["run"]), (rules.OLD_RULES,)), to_plain_data(run)
     is_format_1 = config.get("format", 1) == 1
     if "asked" in old:
         old, new = map(run_records.identifying_entries, (old, new))

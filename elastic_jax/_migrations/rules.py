@@ -20,7 +20,7 @@ from elastic_jax.run._storage import changes
 
 OLD_RULES = "old_rules"
 """Entry in which versions up to 0.6.0 list the old values with which they have resumed a run."""
-CHANGED_DEFAULTS = ("own_optimizers",)
+CHANGED_DEFAULTS = ("own_optimizers", "balanced")
 """Arguments that a call has to name to get what a stored run got by default."""
 
 
@@ -28,6 +28,14 @@ def begun_with(run: Mapping[str, Any], corrected: Mapping[str, Any]) -> dict[str
     """Return the entries of a variant's `CORRECTED` that hold for a stored run without its asking."""
     asked = {*run.get("arguments", {}), *run.get("asked", {}).get("arguments", {})} - {*run.get(OLD_RULES, {})}
     return {name: value for name, value in corrected.items() if name not in asked}
+
+
+def with_effective_balancing(run: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return a record in which a swarm is balanced only if that changes its steps, as today's records say."""
+    asked = run.get("asked", {}).get("arguments", {})
+    if asked.get("balanced") is not True or run.get("arguments", {}).get("step_weights", ()) is not None:
+        return run
+    return {**run, "asked": {**run["asked"], "arguments": {**asked, "balanced": False}}}
 
 
 def has_no_intercept(run: Mapping[str, Any]) -> bool:
@@ -47,6 +55,8 @@ def with_values(algorithm: Algorithm, values: Mapping[str, Any]) -> Algorithm:
     """Return the algorithm with these arguments, wherever its functions have them bound."""
     if not values or not isinstance(algorithm.step, partial):
         return algorithm
+    if values.get("balanced") is False:  # a swarm binds the weights that follow from it
+        values = {**values, "step_weights": None}
     functions = (algorithm.init, algorithm.step, algorithm.consistency_bound)
     memo = dict[int, Any]()
     init, step, bound = (_rebind(function, values, memo) for function in functions)

@@ -1,5 +1,6 @@
 """With local data, methods that draw edges find the minimum of the mean loss, on any graph and with a lattice."""
 
+import json
 import warnings
 
 import jax
@@ -64,16 +65,15 @@ def test_without_a_checksum_the_same_messages_are_decoded_wrongly():
     assert (len(np.unique(bits)), len(np.unique(checked))) == (2, 3)
 
 
-def test_unequal_degrees_weight_the_losses_and_a_warning_names_the_remedy():
-    with pytest.warns(UserWarning, match="degrees from 1 to 7.*balanced=True"):
-        algorithm = swarm(topology=topologies.star)
+def test_whole_steps_weight_the_losses_by_the_degrees():
+    algorithm = swarm(topology=topologies.star, balanced=False)
     assert second_half(algorithm, HUB)[0].mean() == pytest.approx(4, abs=0.2)
 
 
 @pytest.mark.parametrize(
     ("name", "arguments"),
     [
-        ("swarm_sgd", {"topology": topologies.star, "balanced": True}),
+        ("swarm_sgd", {"topology": topologies.star}),
         ("swarm_sgd", {"topology": topologies.star, "parallel": True}),
         ("asynchronous_gossip_sgd", {"topology": topologies.star}),
         ("gossip_sgd", {"mixing": mixings.pairs(GRAPHS["star"])}),
@@ -117,3 +117,23 @@ def test_a_plan_leaves_out_resent_messages_and_says_so():
     )
     assert default._replace(remarks=()) == unchecked
     assert "sent again" in default.remarks[0]
+
+
+@pytest.mark.parametrize("is_recorded", [True, False])
+def test_a_stored_run_with_whole_steps_resumes_only_if_the_call_names_them(is_recorded, tmp_path):
+    """The first releases had no such argument."""
+
+    def train(num_steps, **given):
+        algorithm = swarm(topology=topologies.star, **given)
+        return run.run(algorithm, jnp.zeros(1), HUB, num_steps=num_steps, key=jax.random.key(0), run_dir=tmp_path)
+
+    train(2, balanced=False)
+    if not is_recorded:
+        stored = json.loads((tmp_path / "config.json").read_text(encoding="utf-8"))
+        for arguments in (stored["run"]["arguments"], stored["run"]["asked"]["arguments"]):
+            arguments.pop("balanced", None)
+            arguments.pop("step_weights", None)
+        (tmp_path / "config.json").write_text(json.dumps(stored), encoding="utf-8")
+    with pytest.raises(run.ConfigMismatch, match="balanced"):
+        train(4)
+    assert train(4, balanced=False).num_steps == 4

@@ -11,7 +11,6 @@ computation.
 from __future__ import annotations
 
 import math
-import warnings
 from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple
@@ -22,7 +21,7 @@ import numpy as np
 from jax import Array
 
 from elastic_jax import mixings, stacked, topologies
-from elastic_jax._core import arguments, descriptions
+from elastic_jax._core import descriptions
 
 DISTRIBUTIONS = ("fixed", "geometric")
 
@@ -150,24 +149,13 @@ def matchings(topology: topologies.Topology) -> Meetings:
     )
 
 
-def balancing(topology: topologies.Topology, *, balanced: bool) -> tuple[float, ...] | None:
+def balancing(topology: topologies.Topology) -> tuple[float, ...] | None:
     """Return the step weights w_i = min degree / degree(i), or None for all 1.
 
     With these weights, `edges` gives all workers the same weight in the objective.
     """
     degrees = topologies.degrees(topology)
-    if degrees.min() == degrees.max():
-        return None
-    if balanced:
-        return tuple((degrees.min() / degrees).tolist())
-    warnings.warn(
-        f"{topology.name} has degrees from {degrees.min()} to {degrees.max()}, and workers with more neighbours take "
-        "more steps: if their data differ, the run minimises Σ degree(i) f_i instead of Σ f_i. Pass balanced=True, "
-        "which shortens their steps, or parallel=True",
-        arguments.ObjectiveWarning,
-        stacklevel=3,
-    )
-    return None
+    return None if degrees.min() == degrees.max() else tuple((degrees.min() / degrees).tolist())
 
 
 def steps_per_worker(num_steps: Array, num_workers: int, local_steps: int, distribution: str) -> Array:

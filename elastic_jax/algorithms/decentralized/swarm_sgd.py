@@ -54,8 +54,8 @@ In the lagged form, the exchanged parameters also permanently miss the last batc
 `shift` contains half of each such batch. It also contains the errors of a quantiser,
 whose mean is zero.
 
-Worker i is in a drawn edge in proportion to its degree, so the method minimises Σ
-degree(i) f_i. With `balanced`, the local step is x_{t+1}^i = x_t^i + w_i u_t^i with
+Worker i is in a drawn edge in proportion to its degree, so whole steps would minimise
+Σ degree(i) f_i. With `balanced`, the default, the local step is x_{t+1}^i = x_t^i + w_i u_t^i with
 w_i = min degree / degree(i), and the method minimises Σ f_i. If degrees differ, all
 schedules then count the steps of an average worker. If each worker counted its own
 steps, a hub's schedule would decay first.
@@ -266,7 +266,7 @@ def build(
     mode: str = "blocking",
     quantizer: compressors.Compressor | None = None,
     parallel: bool = False,
-    balanced: bool = False,
+    balanced: bool = True,
     resend: bool = True,
 ) -> Algorithm:
     """Build SwarmSGD with n workers.
@@ -294,8 +294,8 @@ def build(
             does not have perfect matchings, some workers do not have a partner in a
             round.
         balanced: whether steps are scaled by min degree / degree, so that all workers'
-            data count equally. Without `balanced` or `parallel`, a graph with unequal
-            degrees gives a warning.
+            data count equally. With False, a graph with unequal degrees minimises
+            Σ degree(i) f_i, unless `parallel`.
         resend: whether messages carry a checksum, and are sent again in full if they
             are decoded wrongly. This applies to a quantiser with a running distance.
             `bits_sent` counts both the checksums and the resent messages. Without
@@ -330,6 +330,7 @@ def build(
     arguments.one_of("distribution", distribution, _meetings.DISTRIBUTIONS)
     arguments.one_of("mode", mode, MODES)
     quantizer = None if quantizer is None else compressors.check(quantizer, has_reference=True, name="quantizer")
+    step_weights = _meetings.balancing(topology) if balanced and not parallel else None
     return base.bind(
         (init, step, global_params, consistency_bound),
         oracle=oracle,
@@ -343,9 +344,9 @@ def build(
         distribution=distribution,
         mode=mode,
         resend=arguments.flag("resend", resend),
-        step_weights=None if parallel else _meetings.balancing(topology, balanced=balanced),
+        step_weights=step_weights,
         communication=base.Communication(waits=_waits, is_sent_first=mode != "blocking", is_parallel_time=True),
-        asked={"topology": topology, "parallel": parallel, "balanced": balanced},
+        asked={"topology": topology, "parallel": parallel, "balanced": step_weights is not None},
         extra_cost=None if distribution == "fixed" or parallel else _EXTRA_COST,
     )
 
@@ -362,7 +363,7 @@ ADAPTIVE: Mapping[str, str] = {"bits_sent": "quantizer"}
 
 LIGHTER_BY = ("step_weights",)
 
-CORRECTED: Mapping[str, Any] = {"resend": False}
+CORRECTED: Mapping[str, Any] = {"resend": False, "balanced": False}
 """The value of `resend` in runs that were stored without this argument.
 
 Those runs averaged with wrongly decoded messages.

@@ -4,7 +4,7 @@ A turn lasts from one meeting to the next: the steps of the workers that will me
 statements apply to all variants whose workers take local steps and then meet.
 """
 
-import warnings
+import inspect
 from collections.abc import Iterator, Mapping
 from functools import partial
 from typing import Any, NamedTuple
@@ -15,7 +15,6 @@ import numpy as np
 from jax import Array, lax
 
 from elastic_jax import base, topologies
-from elastic_jax._core.arguments import ObjectiveWarning
 from elastic_jax.base import Algorithm, Oracle, PyTree
 from proofs_check import cases, settings, trajectory
 from proofs_check.claims import Plant, Recording
@@ -146,8 +145,10 @@ def recorded(
         **given: further arguments of `build`.
     """
     for name, build in settings.builds("local_steps", "topology", "mode"):
-        with warnings.catch_warnings(action="ignore", category=ObjectiveWarning):
-            algorithm = plant(build(oracle, num_workers=len(data), step_size=step_size, **given))
+        whole_steps = (
+            {"balanced": False} if "balanced" in inspect.signature(build).parameters else {}
+        )  # as in the paper
+        algorithm = plant(build(oracle, num_workers=len(data), step_size=step_size, **whole_steps | given))
         initial_params = np.zeros(data.shape) if start is None else start
         roll = partial(_scan_turns, algorithm=algorithm, num_steps=num_steps)
         turns, is_due = trajectory.for_each_key(roll, num_seeds, initial_params, data)

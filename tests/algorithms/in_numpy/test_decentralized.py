@@ -199,7 +199,8 @@ def receive(run, quantizer, resend, workers, partners, own, sent, radii):
 @compare(
     {},
     {"mode": "non_blocking", "quantizer": HALF, "local_steps": 3},
-    REAL | {"mode": "lagged", "distribution": "geometric", "balanced": True},
+    REAL | {"mode": "lagged", "distribution": "geometric"},
+    {"topology": KITE, "balanced": False},
     {"topology": KITE, "parallel": True, "quantizer": near(), "local_steps": 1},
     {"quantizer": near(), "resend": False, "local_steps": 1},
 )
@@ -211,11 +212,12 @@ def test_swarm_sgd(
     mode="blocking",
     quantizer=None,
     parallel=False,
-    balanced=False,
+    balanced=True,
     resend=True,
 ):
     x, s, last_batches, radii, meetings = copies(), copies(), np.zeros((N, D)), np.zeros(N), np.zeros(N)
     degrees = topology.adjacency.sum(1)
+    balanced &= not parallel and degrees.min() < degrees.max()
     factors = degrees.min() / degrees if balanced else np.ones(N)
     pair, partners, steps = draw_meeting(KEY, topology, parallel, local_steps, distribution)
     for t in run:
