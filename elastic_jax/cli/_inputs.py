@@ -79,8 +79,8 @@ def sizes_as_weights(
 ) -> dict[str, Any]:
     """Return the shard sizes as `worker_weights`, for a federated preset.
 
-    The result is {} if the shards are equal, if weights are among the `assigned`
-    arguments, or if a run in one of the `folders` has equal weights.
+    The result is {} if the shards are equal, or if weights are among the `assigned`
+    arguments. A run with equal weights in one of the `folders` keeps them.
     """
     is_federated = getattr(algorithms.variant(variant).build, "__module__", "") == _FEDERATED
     sizes = np.asarray(getattr(problem.data, "sizes", ())).tolist() if is_federated else []
@@ -94,7 +94,7 @@ def sizes_as_weights(
                 "give another --run-dir",
                 stacklevel=1,
             )
-            return {}
+            return {"worker_weights": None}
     print(
         f"worker_weights: clients count by their {min(sizes)} to {max(sizes)} examples, as in weighted_objective, but "
         "equally in the objective; --set worker_weights=None gives equal weights"

@@ -270,6 +270,12 @@ def _find_loss_wrapper(oracle: Any) -> one_worker.OfLoss | None:
     return function if isinstance(function, one_worker.OfLoss) else None
 
 
+def _shard_sizes_of(oracle: Any) -> tuple[int, ...]:
+    """Return each worker's number of examples, if the oracle is that of a problem with shards."""
+    wrapper = _find_loss_wrapper(oracle)
+    return () if wrapper is None else wrapper.shard_sizes
+
+
 def _frozen_of(oracle: Any) -> frozen_weights.Frozen | None:
     """Return the frozen weights of an oracle from `supervised.build`, if it has any."""
     return frozen_weights.bound_in(_find_loss_wrapper(oracle))

@@ -56,6 +56,8 @@ class OfLoss(partial[tuple[Array, Params]]):
 
     In that case, the problem has also checked the loss.
     """
+    shard_sizes: tuple[int, ...] = ()
+    """The number of examples of each worker, if the problem has supplied them."""
     ranks: tuple[Any, tuple[int, ...] | None] = (None, None)
     """A cache of the last call of `forward_pass.ranks`.
 

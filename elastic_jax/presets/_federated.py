@@ -1,9 +1,10 @@
 """Presets for federated methods, with the conventions of Flower and FedJAX.
 
 Clients begin each round with a new optimiser state. `period` counts a client's local
-steps, not epochs. Pass the clients' numbers of examples as `worker_weights`, and the
-number of clients per round as `num_sampled`. The servers have the same defaults as in
-`flwr.server.strategy`.
+steps, not epochs, and `num_sampled` the clients per round. With the oracle of a problem,
+clients are weighted by their numbers of examples; `worker_weights=None` gives equal
+weights. With an oracle of your own, pass these numbers as `worker_weights`. The servers
+have the same defaults as in `flwr.server.strategy`.
 """
 
 # ruff: noqa: D417  (the arguments that are passed on are documented by the variants)
@@ -14,7 +15,7 @@ from typing import Any
 
 import optax
 
-from elastic_jax import optimizers
+from elastic_jax import optimizers, oracles
 from elastic_jax._core import arguments
 from elastic_jax.algorithms.local import federated_averaging_sgd
 from elastic_jax.base import Algorithm, Oracle, StepSize
@@ -31,7 +32,8 @@ def fedavg(oracle: Oracle, **more: Any) -> Algorithm:
 
     In each round, `num_sampled` clients start from the server's parameters, with a new
     optimiser state, and take `period` local steps. The server then takes the mean of
-    their parameters, weighted by `worker_weights`. See `federated_averaging_sgd.build`
+    their parameters, weighted by `worker_weights`, which are by default the sizes of the
+    problem's shards. See `federated_averaging_sgd.build`
     for all arguments.
 
     Source: McMahan et al., Communication-Efficient Learning of Deep Networks from
@@ -175,6 +177,8 @@ def fedadagrad(oracle: Oracle, *, server_step_size: StepSize = 0.1, tau: float =
 
 
 def _build_federated(oracle: Oracle, **more: Any) -> Algorithm:
+    if len(set(sizes := oracles._shard_sizes_of(oracle))) > 1:
+        more.setdefault("worker_weights", list(sizes))
     return federated_averaging_sgd.build(oracle, opt_states_at_joining="reset", **more)
 
 

@@ -56,7 +56,9 @@ def shards_and_oracle(
         name = getattr(dataset, "name", "the data set")
         raise ValueError(f"{name} has no owners, which split = 'by_worker' needs. {splits.NAME_OWNERS}")
     shards = data.shard(examples, labels=labels, min_size=size or 1, **{name: given[name] for name in _SPLIT_ARGUMENTS})
-    return shards, oracle(loss, batch_size=size, **{name: given[name] for name in _ORACLE_ARGUMENTS}), size
+    made: Any = oracle(loss, batch_size=size, **{name: given[name] for name in _ORACLE_ARGUMENTS})
+    made.keywords["value_and_grad"].shard_sizes = tuple(shards.sizes.tolist())
+    return shards, made, size
 
 
 def shared(given: Mapping[str, Any]) -> dict[str, Any]:

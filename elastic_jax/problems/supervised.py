@@ -316,6 +316,7 @@ def build(
     rows = packing.shapes(shards).examples
     batch = jax.tree.map(lambda leaf: jax.ShapeDtypeStruct((size, *leaf.shape[2:]), leaf.dtype), rows)
     oracle.keywords["value_and_grad"].batch = batch
+    oracle.keywords["value_and_grad"].shard_sizes = tuple(shards.sizes.tolist())
     if weights is not None:
         oracle.keywords["value_and_grad"].keywords["frozen"] = weights
 

@@ -17,6 +17,7 @@ from trajectories import QUADRATIC
 from elastic_jax import algorithms, base, compressors, oracles, presets, run
 from elastic_jax._core import usual_names
 from elastic_jax.algorithms import demo_sgd, federated_averaging_sgd, outer_optimizer_sgd
+from elastic_jax.problems import supervised
 
 PUSH = oracles.from_loss(lambda x, grads: sum(map(jnp.vdot, jax.tree.leaves(x), jax.tree.leaves(grads))))
 """The data are the gradients."""
@@ -320,3 +321,21 @@ def test_commands_take_usual_names_in_any_case(tmp_path, monkeypatch, capsys):
     capsys.readouterr()
     assert exit_status("plan", "--algorithm", "DDP,DiLoCo", "--period", 8, *cluster) == 0
     assert "diloco" in capsys.readouterr().out.lower()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("given", "mean"), [({}, 1), ({"worker_weights": None}, 5)])
+def test_federated_presets_weight_the_clients_of_a_problem_by_their_examples(given, mean):
+    targets = np.array([0.0] * 90 + [10.0] * 10)
+    problem = supervised.build(
+        init=lambda _: jnp.zeros(()),
+        loss=lambda x, batch: jnp.mean((x - batch) ** 2) / 2,
+        examples=targets,
+        labels=(targets > 0).astype(int),
+        split="by_worker",
+        num_workers=2,
+        batch_size=2,
+    )
+    algorithm = presets.fedavg(problem.oracle, num_workers=2, **given)
+    result = run.run(algorithm, jnp.zeros(()), problem.data, num_steps=96, key=jax.random.key(0), progress=False)
+    assert result.params == pytest.approx(mean, abs=0.01)
