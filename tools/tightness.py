@@ -1,6 +1,6 @@
 """Print how tight the bounds of routes are, as docs/measurements/tightness.csv: `python -m tools.tightness`."""
 
-import warnings
+import inspect
 from typing import Any
 
 import jax
@@ -40,6 +40,8 @@ def median_ratio(name: str, *assignments: str, **optimizer: Any) -> float:
     """Return the median over steps of bound / distance, in root mean square over workers, where neither is 0."""
     problem = mlp.build(num_workers=8, dataset=digits.load(), widths=(32,))
     build = algorithms.variant(name).build
+    if "own_optimizers" in inspect.signature(build).parameters:
+        optimizer["own_optimizers"] = True
     algorithm = build(
         problem.oracle, num_workers=8, **optimizer, **by_name.assignments(assignments, flag="--set", of=[build])
     )
@@ -54,7 +56,6 @@ def median_ratio(name: str, *assignments: str, **optimizer: Any) -> float:
 
 
 if __name__ == "__main__":
-    warnings.filterwarnings("ignore", ".*gives each worker its own optimiser")
     print("variant,SGD,momentum,AdamW,SGD with a cosine schedule")
     for setting in SETTINGS:
         ratios = [f"{median_ratio(*setting.split(), **optimizer):.2f}" for optimizer in OPTIMIZERS]

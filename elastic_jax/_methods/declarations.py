@@ -57,6 +57,7 @@ class Declarations:
     bits_beside: int
     by_layers: str | None
     in_a_row: str | None
+    restless: str | None
     lighter_by: tuple[str, ...]
     corrected: Mapping[str, Any]
     added: Mapping[str, Callable[[Any], Any]]
@@ -110,6 +111,7 @@ def read(module: Any) -> Declarations:
         bits_beside=declared("BITS_BESIDE", 0),
         by_layers=declared("BY_LAYERS"),
         in_a_row=declared("IN_A_ROW"),
+        restless=declared("RESTLESS"),
         lighter_by=_entries(declared("LIGHTER_BY")),
         corrected=declared("CORRECTED", {}),
         added=declared("ADDED", {}),

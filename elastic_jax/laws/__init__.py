@@ -54,6 +54,7 @@ from elastic_jax.laws._global_step import (
     law_global_step as law_global_step,
     law_gradients as law_gradients,
     law_mass as law_mass,
+    law_rest as law_rest,
     law_sgd_limit as law_sgd_limit,
     law_updates as law_updates,
 )

@@ -21,7 +21,7 @@ from elastic_jax import algorithms, base, compressors, stacked
 from elastic_jax._core.tracing import usual_keys
 from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax._methods import roles
-from elastic_jax.laws import cases, runs, settings
+from elastic_jax.laws import cases, dependence, runs, settings
 from elastic_jax.laws.cases import Case
 from elastic_jax.laws.runs import DoesNotApply
 from elastic_jax.laws.settings import STEP_SIZE
@@ -270,6 +270,32 @@ def law_mass(case: Case) -> None:
     if not generated.any():
         assert runs.run(case).info.weights.any(), "no worker has contributed"
         raise DoesNotApply(f"x waits for a slow worker, and has not moved in the first {runs.NUM_STEPS} steps")
+
+
+def law_rest(case: Case) -> None:
+    """From equal parameters and without gradients, x stays where it is.
+
+    Unlike the law of mass, this also judges what a step reports as `shift`. A variant
+    for which it is false gives the reason as `RESTLESS`.
+    """
+    algorithm = case.build()
+    keys, data = runs.first_samples(case)
+    unravel = ravel_pytree(settings.params())[1]
+    start = np.linspace(1, 2, settings.DIMENSION)
+
+    def iterates(data: settings.Setting) -> jax.Array:
+        def advance(state: Any, t: jax.Array) -> tuple[Any, jax.Array]:
+            state, _ = algorithm.step(base.step_key(keys, t), state, data)
+            return state, settings.flatten(algorithm.global_params(state))
+
+        steps = jnp.arange(dependence.two_periods(case), dtype=jnp.int32)
+        return lax.scan(advance, algorithm.init(keys[0], unravel(jnp.asarray(start))), steps)[1]
+
+    if reason := case.declarations.restless:
+        raise DoesNotApply(f"x moves without gradients, as declared: {reason}")
+    found = np.asarray(jit_fast_compile(iterates)(jax.tree.map(np.zeros_like, data)))
+    hint = 'if the method moves x without gradients, as weight decay does, say why: RESTLESS = "..."'
+    runs.agree(found, np.broadcast_to(start, found.shape), "x without gradients", axes="step entry", hint=hint)
 
 
 class LooseBoundWarning(UserWarning):

@@ -19,6 +19,7 @@ ON_DEFAULTS = (
     _contract.law_vmaps_over_seeds,
     _contract.law_strategies,
     _global_step.law_cooperative,
+    _global_step.law_rest,
     _precision.law_half_precision,
     _own_loop.law_own_loop,
 )

@@ -10,7 +10,7 @@ import numpy as np
 import optax
 import pytest
 
-from elastic_jax import algorithms, clocks, compressors, links, mixings, oracles, planning, topologies
+from elastic_jax import algorithms, clocks, compressors, links, mixings, oracles, planning, run, topologies
 from elastic_jax.algorithms import swarm_sgd
 from elastic_jax.laws import cases
 

@@ -72,6 +72,11 @@ def _after(change: Callable[[Any, Any, base.Info], Any], build: Any, oracle: Any
     return correct._replace(step=_like(correct.step, step))
 
 
+def _leaks(_: Any, new: Any, info: base.Info) -> Any:
+    lost = stacked.scale(-0.1, new.params)
+    return new._replace(params=stacked.add(new.params, lost)), info._replace(shift=lost)
+
+
 def _like(original: Any, function: Any) -> Any:
     """Return `function` with the keywords that are bound to `original`, since the laws read them."""
 
@@ -397,6 +402,7 @@ BUGS = [
     _bug("rows sum to one, columns do not", laws.law_global_step, "local_sgd", ROWS_ONLY),
     _bug("anchor of moved workers (step)", laws.law_global_step, "elastic_averaging_sgd", ANCHOR_OF_MOVED),
     _bug("anchor of moved workers (rows)", laws.law_cooperative, "elastic_averaging_sgd", ANCHOR_OF_MOVED),
+    _bug("a leak that is reported as a shift", laws.law_rest, "synchronous_sgd", partial(_after, _leaks)),
     _bug("neighbours mixed one step late", laws.law_cooperative, "gossip_sgd", _averages_late),
     _bug("outer momentum untold (step)", laws.law_global_step, "outer_optimizer_sgd", UNTOLD),
     _bug("outer momentum untold (mass)", laws.law_mass, "outer_optimizer_sgd", UNTOLD),

@@ -3,6 +3,7 @@
 import contextlib
 import inspect
 import warnings
+from functools import partial
 from typing import NamedTuple
 
 import jax
@@ -36,6 +37,11 @@ N, NUM_STEPS = 6, 12
 """A mean of six equal numbers is rounded; that of four often is not."""
 BUILDS = {name: module.build for name, module in algorithms.variants().items()} | {
     f"presets.{name}": preset for name, preset in vars(presets).items() if inspect.isfunction(preset)
+}
+BUILDS |= {
+    name: partial(build, own_optimizers=True)
+    for name, build in BUILDS.items()
+    if "own_optimizers" in inspect.signature(build).parameters
 }
 _draws = np.random.default_rng(0)
 PARAMS = {name: _draws.normal(size=(4, 8)).astype(np.float32) for name in ("frozen", "trained")}
