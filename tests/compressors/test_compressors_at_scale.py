@@ -19,6 +19,7 @@ from elastic_jax import algorithms, compressors, devices, keys, oracles, reads, 
 from elastic_jax._core import descriptions, layouts
 from elastic_jax._engine import hlo_text, kernels
 from elastic_jax._methods import senders
+from elastic_jax._migrations import spellings
 from elastic_jax.algorithms import swarm_sgd, synchronous_sgd
 from elastic_jax.algorithms.decentralized import _exchanges
 from elastic_jax.algorithms.synchronous import _dct, _hooks
@@ -243,10 +244,12 @@ def test_nothing_is_said_on_one_axis_or_if_little_is_gathered(case):
 
 
 @pytest.mark.slow
-def test_what_is_gathered_is_checked_and_not_recorded():
+def test_what_is_gathered_is_checked_and_no_obstacle_to_older_runs():
     with pytest.raises(ValueError, match=r"compressor.gathers = 'none'"):
         compressors.check(HALVED._replace(gathers="none"))
-    assert "gathers" not in descriptions.as_record(HALVED)
+    record = descriptions.as_record(HALVED)
+    older = {name: value for name, value in record.items() if name != "gathers"}
+    assert spellings.aligned(older, record) == (older, older)
 
 
 # Compressors are compiled once for each shape of a leaf, and give what they give leaf by leaf.
