@@ -11,6 +11,7 @@ _APPENDED = ("over", "after", "reach", "table")
 def merge_lists(command: Any, argv: Sequence[str]) -> list[str]:
     """Put all values of a list after its first flag, since the parser keeps only those after the last."""
     lists = {field.name for field in fields(command) if isinstance(getattr(command, field.name), tuple)}
+    lists |= {"period"}  # of `plan`, which separates its values by commas
     groups: list[list[str]] = [[]]
     by_name: dict[str, list[str]] = {}
     group = groups[0]
@@ -27,4 +28,6 @@ def merge_lists(command: Any, argv: Sequence[str]) -> list[str]:
             groups.append(group := [word])
             if name in lists and name not in _APPENDED:
                 by_name[name] = group
+    if len(periods := by_name.get("period", [])) > 2 and sum(word.startswith("--period") for word in argv) > 1:
+        periods[1:] = [",".join(periods[1:])]
     return [word for group in groups for word in group]

@@ -44,7 +44,7 @@ SHOWN = {
 """{flag: (another value than that of `BASE`, the settings that are then shown)}."""
 SHOWN_OTHERWISE = {"root", "num_steps"}
 WITHOUT_EFFECT = {
-    *("run_dir", "json", "checkpoint_every", "details", "all_entries"),  # what is saved and reported
+    *("run_dir", "json", "checkpoint_every", "on_change", "details", "all_entries"),  # what is saved and reported
     *("dry_run", "accelerator"),  # there is no run
     *("no_engine", "seed_strategy", "distributed", "coordinator", "num_processes", "process"),  # only rounding changes
 }

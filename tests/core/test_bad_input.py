@@ -72,6 +72,7 @@ IN_ORACLES = {
     "chunk": NOT_A_COUNT,
     "num_microbatches": not_an_integer(1) | st.none(),
     "mesh": NOT_A_PART,
+    "allow_faults": st.integers() | st.none() | st.just("noise"),
 }
 FUNCTIONS = [
     *((oracles.from_loss, {"loss": print}, *row) for row in {"loss": NOT_A_FUNCTION, **IN_ORACLES}.items()),
@@ -126,6 +127,8 @@ FUNCTIONS = [
             ("chunk", NOT_A_COUNT, {}),
             ("check", NOT_A_NAME, {}),
             ("on_divergence", NOT_A_NAME, {}),
+            ("on_change", NOT_A_NAME, {}),
+            ("share_batches", NOT_A_FLAG, {}),
             ("mesh", NOT_A_PART, {}),
             ("run_dir", NOT_A_PATH, {}),
             ("checkpoint_every", NOT_A_COUNT, {"run_dir": "never made"}),
@@ -213,7 +216,10 @@ IN_PROBLEMS = {
     "split": NOT_A_NAME,
     "alpha": ABOVE_ZERO | st.floats(min_value=1e6, exclude_min=True),
     "seed": NOT_A_SEED,
-    **{name: IN_ORACLES[name] for name in ("strategy", "chunk", "num_microbatches", "mesh", "takes_key")},
+    **{
+        name: IN_ORACLES[name]
+        for name in ("strategy", "chunk", "num_microbatches", "mesh", "takes_key", "allow_faults")
+    },
     "module": NOT_A_PART,
     **dict.fromkeys(("num_examples", "dim", "num_heads", "num_layers", "hidden_width"), NOT_A_COUNT | st.none()),
     **dict.fromkeys(("num_words", "max_length", "num_train", "num_test"), NOT_A_COUNT | st.none()),
