@@ -715,15 +715,22 @@ def unchecked(oracle: Oracle | None) -> Oracle | None:
 
 
 class _CheckedOracle(partial[tuple[Array, PyTree]]):
-    """`_checked` with its oracle. It also refuses data for another number of workers, which would be read as NaN."""
+    """`_checked` with its oracle. It also refuses data with too few rows, which would be read as NaN.
+
+    A step may pass more rows than there are workers, or the rows of its active workers.
+    """
 
     num_workers: int | None = None
 
     def __call__(self, /, *args: Any, **keywords: Any) -> tuple[Array, PyTree]:
-        from elastic_jax import oracles  # it imports this module
+        from elastic_jax import oracles  # both import this module
+        from elastic_jax._core import frozen_weights
 
-        if self.num_workers is not None and replaced_oracle.value is None:
-            oracles.check_data(self.keywords["oracle"], args[2], self.num_workers)
+        oracle, (_, _, data, workers) = self.keywords["oracle"], args
+        if self.num_workers is not None and replaced_oracle.value is None and oracles._is_library_oracle(oracle):
+            num_rows = oracles.batches.count_workers(frozen_weights.detach(data))
+            if num_rows is not None and len(workers) != num_rows < self.num_workers:
+                oracles.check_data(oracle, data, self.num_workers)
         return super().__call__(*args, **keywords)
 
 

@@ -48,8 +48,8 @@ def test_weight_prediction_extrapolates_the_last_step_of_each_leaf():
 @pytest.mark.parametrize("make", [lambda: optax.sgd(0.1, momentum=0.9), lambda: optax.contrib.muon(0.1)])
 def test_one_delay_for_all_leaves_is_delayed_sgd(make):
     """Both also declare the same bound and the same waiting times."""
-    staged = pipeline_sgd.build(ORACLE, num_workers=2, optimizer=make(), leaf_delays=3)
-    whole = delayed_sgd.build(ORACLE, num_workers=2, optimizer=make(), delays=delays.constant(3))
+    staged = pipeline_sgd.build(ORACLE, num_workers=2, optimizer=make(), leaf_delays=3, own_optimizers=True)
+    whole = delayed_sgd.build(ORACLE, num_workers=2, optimizer=make(), delays=delays.constant(3), own_optimizers=True)
     for one, other in zip(*(trained(algorithm)[0] for algorithm in (staged, whole)), strict=True):
         jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, rtol=1e-10), one, other)
     assert staged.communication == whole.communication

@@ -7,6 +7,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from any_optimizer import build_of
 from trajectories import num_compilations
 from trees import assert_close, assert_same
 
@@ -201,6 +202,6 @@ def test_elements_and_bytes_are_counted():
 def test_optimisers_may_use_the_loss(name, as_users_run):
     """`reduce_on_plateau` needs its value to lower the step size when the loss stops improving."""
     optimizer = optax.chain(optax.sgd(0.1), optax.contrib.reduce_on_plateau(patience=1, factor=0.5))
-    algorithm = algorithms.variant(name).build(settings.oracle, num_workers=4, optimizer=optimizer)
+    algorithm = build_of(algorithms.variant(name))(settings.oracle, num_workers=4, optimizer=optimizer)
     state = jax.eval_shape(algorithm.init, jax.random.key(0), settings.params(jnp.float32))
     assert jax.eval_shape(algorithm.step, jax.random.key(0), state, settings.quadratics(4))

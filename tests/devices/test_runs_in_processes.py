@@ -34,7 +34,7 @@ VARIANTS = {
     "delayed_sgd": {},
     "swarm_sgd": {},
     "gradient_tracking_sgd": {},
-    "synchronous_sgd": {"optimizer": "adam"},
+    "synchronous_sgd": {"optimizer": "adam", "own_optimizers": True},
 }
 """One variant from each of five families, with optimiser states."""
 MIXED_WORKERS = np.arange(60.0 * NUM_WORKERS * 3).reshape(60, NUM_WORKERS, 3) % 7

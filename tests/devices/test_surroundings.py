@@ -33,7 +33,9 @@ pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("as_users_run")]
 
 def train(run_dir, num_steps=2, optimizer=None, **options):
     oracle = oracles.from_loss(lambda x, row: ((x["w"] - row) ** 2).sum())
-    sgd = algorithms.synchronous_sgd.build(oracle, num_workers=2, optimizer=optimizer or optax.sgd(0.1))
+    sgd = algorithms.synchronous_sgd.build(
+        oracle, num_workers=2, optimizer=optimizer or optax.sgd(0.1), own_optimizers=True
+    )
     params = {"w": np.eye(2, dtype=np.float32)}
     return run.run(sgd, params, 2 * params["w"], num_steps=num_steps, key=jax.random.key(0), run_dir=run_dir, **options)
 

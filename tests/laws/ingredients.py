@@ -1,7 +1,6 @@
 """Things that users combine with variants: all optimisers of the installed optax, number formats, trees and keys."""
 
 import inspect
-from functools import partial
 
 import jax.numpy as jnp
 import optax
@@ -113,9 +112,3 @@ def of_trees():
         "nnx.Param": nnx.state(nnx.Linear(2, 3, param_dtype=jnp.float32, rngs=nnx.Rngs(0)), nnx.Param),
         "200 leaves": {f"layer_{number}": jnp.full(2, number / 100, jnp.float32) for number in range(200)},
     }
-
-
-def with_own_optimizers(module):
-    """Return a variant's `build`, which then takes any optimiser."""
-    is_taken = "own_optimizers" in inspect.signature(module.build).parameters
-    return partial(module.build, own_optimizers=True) if is_taken else module.build

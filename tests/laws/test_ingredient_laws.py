@@ -3,7 +3,6 @@
 import contextlib
 import inspect
 import warnings
-from functools import partial
 from typing import NamedTuple
 
 import jax
@@ -11,6 +10,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from any_optimizer import build_of
 from trees import assert_same
 
 from elastic_jax import (
@@ -35,13 +35,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("as_users_run")]
 
 N, NUM_STEPS = 6, 12
 """A mean of six equal numbers is rounded; that of four often is not."""
-BUILDS = {name: module.build for name, module in algorithms.variants().items()} | {
+BUILDS = {name: build_of(module) for name, module in algorithms.variants().items()} | {
     f"presets.{name}": preset for name, preset in vars(presets).items() if inspect.isfunction(preset)
-}
-BUILDS |= {
-    name: partial(build, own_optimizers=True)
-    for name, build in BUILDS.items()
-    if "own_optimizers" in inspect.signature(build).parameters
 }
 _draws = np.random.default_rng(0)
 PARAMS = {name: _draws.normal(size=(4, 8)).astype(np.float32) for name in ("frozen", "trained")}

@@ -7,6 +7,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from any_optimizer import build_of
 
 from elastic_jax import algorithms, base, compressors, metrics, oracles, problems, run, stacked
 from elastic_jax._engine.xla import jit_fast_compile
@@ -51,9 +52,7 @@ def by_hand(optimizer, params):
 
 def of_variant(module, optimizer, params, **arguments):
     """Return x_1, ..., x_T and the updates of two workers, for settings in which the variant is synchronous SGD."""
-    algorithm = ingredients.with_own_optimizers(module)(
-        oracle, **{"num_workers": 2, **module.SGD_LIMIT, **arguments}, optimizer=optimizer
-    )
+    algorithm = build_of(module)(oracle, **{"num_workers": 2, **module.SGD_LIMIT, **arguments}, optimizer=optimizer)
 
     def body(state, t):
         state, info = algorithm.step(base.step_key(jax.random.key(1), t), state, ())
@@ -72,7 +71,7 @@ def test_every_optax_optimiser_behaves_the_same_in_every_family(name):
     optimizer = OPTIMIZERS[name]
     if name in REFUSED:
         for module in FIRST.values():
-            algorithm = ingredients.with_own_optimizers(module)(oracle, num_workers=2, optimizer=optimizer)
+            algorithm = build_of(module)(oracle, num_workers=2, optimizer=optimizer)
             with pytest.raises(TypeError, match=r"^optimizer \(.*State.*\) cannot "):
                 algorithm.init(jax.random.key(0), PARAMS)
         return
@@ -136,7 +135,7 @@ NOISY = optax.chain(optax.add_noise(0.1, 0.5, 0), optax.sgd(0.1))
 def test_seeds_and_workers_draw_independent_noise(share_schedule):
     """It also changes after every reset, so that averages over workers and seeds reduce it."""
     module, arguments = FORGETFUL[0]
-    algorithm = ingredients.with_own_optimizers(module)(oracle, num_workers=3, optimizer=NOISY, **arguments)
+    algorithm = build_of(module)(oracle, num_workers=3, optimizer=NOISY, **arguments)
     result = run.run(
         algorithm,
         PARAMS,
@@ -153,9 +152,7 @@ def test_seeds_and_workers_draw_independent_noise(share_schedule):
 
 def start(module, params, num_steps, *, key=None, seeds=None, run_dir=None, **arguments):
     """Run the library's loop on gradients (x - 3)/2."""
-    algorithm = ingredients.with_own_optimizers(module)(
-        oracles.from_loss(towards_three), **{"num_workers": 2, **arguments}
-    )
+    algorithm = build_of(module)(oracles.from_loss(towards_three), **{"num_workers": 2, **arguments})
     key = jax.random.key(0) if key is None else key
     return run.run(
         algorithm, params, jnp.ones(2), num_steps=num_steps, key=key, seeds=seeds, run_dir=run_dir, progress=False
@@ -211,7 +208,7 @@ def test_a_model_can_compute_in_half_precision():
         return towards_three(jax.tree.map(lambda leaf: leaf.astype(jnp.bfloat16), params), row)
 
     module = FIRST["local"]
-    algorithm = ingredients.with_own_optimizers(module)(oracles.from_loss(loss), num_workers=3, period=1, step_size=0.5)
+    algorithm = build_of(module)(oracles.from_loss(loss), num_workers=3, period=1, step_size=0.5)
     found = run.run(algorithm, PARAMS, jnp.ones(3), num_steps=30, key=jax.random.key(0), progress=False).params
     assert found["w"].dtype == jnp.float32
     np.testing.assert_allclose(found["w"], 3.0, rtol=0.01)

@@ -556,9 +556,8 @@ def test_strategies_are_timed_on_this_machine():
         oracles.time_strategies(print, params, problem.data, num_workers=4)
 
 
-@pytest.mark.parametrize("name", ["synchronous_sgd", "parameter_server_sgd"])
-@pytest.mark.parametrize("num_rows", [1, 8])
-def test_a_step_refuses_data_for_another_number_of_workers(name, num_rows, key):
+@pytest.mark.parametrize(("name", "num_rows"), [("synchronous_sgd", 1), ("gossip_sgd", 3), ("parameter_server_sgd", 2)])
+def test_a_step_refuses_data_for_fewer_workers(name, num_rows, key):
     algorithm = algorithms.variant(name).build(oracles.from_loss(lambda x, row: (x - row) ** 2), num_workers=4)
     with pytest.raises(ValueError, match=f"for {num_rows} workers.*num_workers = 4"):
         jax.eval_shape(algorithm.step, key, algorithm.init(key, jnp.zeros(())), jnp.ones(num_rows))

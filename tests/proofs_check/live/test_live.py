@@ -12,6 +12,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from any_optimizer import build_of
 from marks import slow_except
 from wording import says
 
@@ -796,7 +797,7 @@ def test_the_constant_is_measured_with_a_constant_step_size_alone() -> None:
     assert live.constant(build("delayed_sgd", delays=delays.constant(2)), PARAMS, distances_sq[None], of_seeds) == late
     assert says(live.constant(build("parameter_server_sgd"), PARAMS, distances_sq, values), "not promised: … average")
     for chosen in ({"optimizer": optax.adam(0.1)}, {"step_size": optax.linear_schedule(0.1, 0.0, 10)}):
-        algorithm = algorithms.variant("delayed_sgd").build(ORACLE, num_workers=NUM_WORKERS, **chosen)
+        algorithm = build_of(algorithms.delayed_sgd)(ORACLE, num_workers=NUM_WORKERS, **chosen)
         assert live.constant(algorithm, PARAMS, distances_sq, values) == ""
 
 
@@ -804,7 +805,7 @@ def test_checks_that_do_not_apply_are_skipped_with_the_reason() -> None:
     """With another optimiser, a random compressor or an unknown field in the state, they never pass."""
     import optax
 
-    adaptive = algorithms.variant("synchronous_sgd").build(ORACLE, num_workers=NUM_WORKERS, optimizer=optax.adam(0.1))
+    adaptive = build_of(algorithms.synchronous_sgd)(ORACLE, num_workers=NUM_WORKERS, optimizer=optax.adam(0.1))
     checks = {check.id: check for check in live.checks(adaptive, PARAMS)}
     assert checks["updates"].measure is None
     assert "optimiser" in checks["updates"].reason
@@ -865,7 +866,7 @@ PROBLEM = quadratic.build(num_workers=N, dim=DIM, centre_spread=0.3)
 
 def measured(name: str, num_steps: int = 100, **given: Any) -> tuple[Any, live.Bound]:
     given = {"step_size": STEP_SIZE, **given}
-    algorithm = algorithms.variant(name).build(PROBLEM.oracle, num_workers=N, **given)
+    algorithm = build_of(algorithms.variant(name))(PROBLEM.oracle, num_workers=N, **given)
     wanted = {
         live.TERMS: live.rate_terms(20),
         "grad_variance": metrics.grad_variance(20),

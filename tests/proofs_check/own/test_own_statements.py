@@ -175,7 +175,8 @@ def test_a_method_can_be_a_file_next_to_the_statement(write):
             "schedule",
             {
                 "methods": "import optax\nMETHODS = {'α_t': ('synchronous_sgd', {'step_size': "
-                "optax.linear_schedule(0.5, 0.1, 8)}), 'adam': ('synchronous_sgd', {'optimizer': optax.adam(0.1)})}",
+                "optax.linear_schedule(0.5, 0.1, 8)}), 'adam': ('synchronous_sgd', {'optimizer': optax.adam(0.1), "
+                "'own_optimizers': True})}",
                 "right": "def right(run):\n    return run.values[0] + run.start_distance_sq",
             },
             {"α_t": CLEAN["gd"], "adam": CLEAN["gd"]},
