@@ -46,6 +46,9 @@ def cases_of(name, module):
     """Yield the cases of the laws and of the theory for one variant, with few workers and with many."""
     few = list(cases.of_module(name, module))
     few += [cases.Case(f"{name}({label})", module, parts) for label, parts in settings.PARTS.items()]
+    if name == "swarm_sgd":  # its stored cases have the default of 0.6.0
+        few = [cases.Case(case.name, module, {"balanced": False, **case.arguments}) for case in few]
+        few.append(cases.Case(f"{name}(balanced=True)", module, {"balanced": True}))
     for case in few:
         many = cases.Case(f"{case.name} with {MANY} workers", module, {**case.arguments, "num_workers": MANY})
         yield from (each for each in (case, many) if each.refusal() is None)

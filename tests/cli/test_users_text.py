@@ -222,7 +222,7 @@ def test_commands_show_paths_and_labels_as_they_are(tmp_path, monkeypatch, capsy
         assert texts.visible(NAME) in printed, argv
         assert "\x1b" not in printed, argv
     assert json.loads(Path("labels.json").read_text())["runs"][0]["name"] == label
-    assert exit_status("check", f"{NAME}.npz", "--html", "page.html") == 0
+    assert exit_status("check", f"{NAME}.npz", "--html", "page.html") == 3
     page = Path("page.html").read_text(encoding="utf-8")
     assert "[b]:smile:$x^$_&lt;i&gt;&amp;\\x1b[31m\\udcffé" in page
     assert "$_<i>" not in page
