@@ -78,6 +78,7 @@ import inspect
 import sys
 import types
 from collections.abc import Callable, Mapping, Sequence
+from contextvars import ContextVar
 from functools import partial
 from types import ModuleType
 from typing import Annotated, Any, NamedTuple, Protocol, TypeAlias, TypeVar, get_args, get_type_hints
@@ -714,24 +715,21 @@ def unchecked(oracle: Oracle | None) -> Oracle | None:
     return oracle.keywords["oracle"] if isinstance(oracle, partial) and oracle.func is _checked else oracle
 
 
+_num_workers_of_step: ContextVar[int] = ContextVar("num_workers_of_step", default=0)
+"""n while a bound step calls its oracle, which is not told otherwise; else 0."""
+
+
 class _CheckedOracle(partial[tuple[Array, PyTree]]):
-    """`_checked` with its oracle. It also refuses data with too few rows, which would be read as NaN.
+    """`_checked` with its oracle, which can then refuse data with too few rows."""
 
-    A step may pass more rows than there are workers, or the rows of its active workers.
-    """
-
-    num_workers: int | None = None
+    num_workers = 0
 
     def __call__(self, /, *args: Any, **keywords: Any) -> tuple[Array, PyTree]:
-        from elastic_jax import oracles  # both import this module
-        from elastic_jax._core import frozen_weights
-
-        oracle, (_, _, data, workers) = self.keywords["oracle"], args
-        if self.num_workers is not None and replaced_oracle.value is None and oracles._is_library_oracle(oracle):
-            num_rows = oracles.batches.count_workers(frozen_weights.detach(data))
-            if num_rows is not None and len(workers) != num_rows < self.num_workers:
-                oracles.check_data(oracle, data, self.num_workers)
-        return super().__call__(*args, **keywords)
+        token = _num_workers_of_step.set(self.num_workers)
+        try:
+            return super().__call__(*args, **keywords)
+        finally:
+            _num_workers_of_step.reset(token)
 
 
 def _checked(keys: Array, views: PyTree, data: PyTree, workers: Array, /, *, oracle: Oracle) -> tuple[Array, PyTree]:

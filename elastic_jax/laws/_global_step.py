@@ -276,7 +276,7 @@ def law_rest(case: Case) -> None:
     """From equal parameters and without gradients, x stays where it is.
 
     Unlike the law of mass, this also judges what a step reports as `shift`. A variant
-    for which it is false gives the reason as `RESTLESS`.
+    for which it is false gives the reason, as in `RESTLESS = "it decays its weights"`.
     """
     algorithm = case.build()
     keys, data = runs.first_samples(case)

@@ -32,7 +32,7 @@ from elastic_jax import _engine, devices, stacked
 from elastic_jax._core import arguments, descriptions, faults, frozen_weights, layouts, platforms
 from elastic_jax._core.tracing import call_alone
 from elastic_jax._engine import packing
-from elastic_jax.base import Oracle, Params, PyTree
+from elastic_jax.base import Oracle, Params, PyTree, _num_workers_of_step
 from elastic_jax.oracles import batches, microbatches, on_mesh, one_worker, strategies
 from elastic_jax.oracles.one_worker import Weighted as Weighted
 
@@ -494,6 +494,9 @@ def _evaluate(
     frozen = frozen_weights.bound_in(value_and_grad)
     shared: dict[str, Any] = {} if frozen is None else {"frozen": frozen.as_in(data)}
     data = frozen_weights.detach(data)
+    # Missing rows would be read as NaN. A step may also pass more rows, or those of its active workers.
+    if k != (batches.count_workers(data) or k) < (num_workers := _num_workers_of_step.get()):
+        batches.check(data, batch_size=batch_size, num_workers=num_workers)
     if mesh is None and strategy != "pmap":
         mesh = layouts.default_mesh_of(views)
     num_devices = _num_devices(k, data, strategy, mesh)

@@ -26,7 +26,7 @@ import jax
 from jax.sharding import Mesh
 
 from elastic_jax import processes
-from elastic_jax._core import arguments, checksums
+from elastic_jax._core import arguments, checksums, registry
 from elastic_jax._engine import packing
 from elastic_jax._io import files
 from elastic_jax._migrations import resuming
@@ -245,7 +245,7 @@ def _check_same_functions(folder: Path, stored: Mapping[str, Any], new: Mapping[
 
     if LOSS_VALUES in stored:
         changed = _apart_from_rewriting(changed, stored, records)
-        if changed and (old.get("versions") == new["versions"] or {changes.LOSS, changes.FIRST_BATCH} & {*changed}):
+        if changed and (_has_same_library(old, new) or {changes.LOSS, changes.FIRST_BATCH} & {*changed}):
             raise ConfigMismatch(
                 f"these have changed since the run in {folder} began: {'; '.join(changed)}. {AFTER_A_CHANGE}"
             )
@@ -256,6 +256,12 @@ def _check_same_functions(folder: Path, stored: Mapping[str, Any], new: Mapping[
             "now computes something else, delete that folder or use another one"
             + ("" if is_same else ". The cause may also be the other machine, or other versions")
         )
+
+
+def _has_same_library(old: Mapping[str, Any], new: Mapping[str, Any]) -> bool:
+    """Return whether two environments have the same packages. The commit around an installed one is the user's."""
+    is_same_source = registry.is_installed(sys.modules[__name__]) or old.get("commit") == new["commit"]
+    return is_same_source and old.get("versions") == new["versions"]
 
 
 def _apart_from_rewriting(changed: list[str], stored: Mapping[str, Any], records: Records) -> list[str]:
