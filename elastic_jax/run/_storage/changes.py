@@ -153,6 +153,18 @@ def _sources_checksum() -> str:
     return f"{zlib.crc32(b''.join((folder / name).read_bytes() for name in SOURCES)):08x}"
 
 
+@cache
+def library_checksum() -> str:
+    """Return the CRC-32 of this library's source and of the packages' versions.
+
+    While it stays the same, only the user can have changed a function.
+    """
+    crc = zlib.crc32(repr(provenance.versions()).encode())
+    for path in sorted(Path(__file__).parents[2].rglob("*.py")):
+        crc = zlib.crc32(path.read_bytes(), crc)
+    return f"crc32 {crc:08x}"
+
+
 def are_comparable(old: str, new: str) -> bool:
     """Return whether two checksums of this module were made under the same condition."""
     return old.partition(" with ")[2] == new.partition(" with ")[2]

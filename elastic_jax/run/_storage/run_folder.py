@@ -26,7 +26,7 @@ import jax
 from jax.sharding import Mesh
 
 from elastic_jax import processes
-from elastic_jax._core import arguments, checksums, registry
+from elastic_jax._core import arguments, checksums
 from elastic_jax._engine import packing
 from elastic_jax._io import files
 from elastic_jax._migrations import resuming
@@ -47,6 +47,8 @@ _HELD = "lock.held"
 OWNER = "process.json"
 LOSS_VALUES = "loss_values"
 """Entry of `CONFIG`. Runs of 0.6.0 and earlier lack it, and only warn of a changed function."""
+LIBRARY = "library"
+"""Entry of `CONFIG` that identifies the library with which the run began."""
 CHECKSUM = re.compile(r'"(.*float\d*\[.*\]) crc32 \w+" -> "\1 crc32 \w+"$')
 """Matches a difference between two float arrays that are recorded only as checksums."""
 
@@ -184,9 +186,9 @@ def open_folder(folder: Path, config: Records | Mapping[str, Any]) -> None:
     old_sums = {} if stored is None else stored.get("checksums", {})
     record["checksums"] = changes.merge_checksums(old_sums, sums)
     if stored is None and isinstance(config, Records):
-        record[LOSS_VALUES] = config.measure_loss()
+        record |= {LOSS_VALUES: config.measure_loss(), LIBRARY: changes.library_checksum()}
     if stored is not None:
-        record |= {LOSS_VALUES: stored[LOSS_VALUES]} if LOSS_VALUES in stored else {}
+        record |= {name: stored[name] for name in (LOSS_VALUES, LIBRARY) if name in stored}
         _check_same_config(folder, stored, record, config)
         if isinstance(config, Records):
             _check_same_functions(folder, stored, environment, config)
@@ -245,7 +247,9 @@ def _check_same_functions(folder: Path, stored: Mapping[str, Any], new: Mapping[
 
     if LOSS_VALUES in stored:
         changed = _apart_from_rewriting(changed, stored, records)
-        if changed and (_has_same_library(old, new) or {changes.LOSS, changes.FIRST_BATCH} & {*changed}):
+        if changed and (
+            stored.get(LIBRARY) == changes.library_checksum() or {changes.LOSS, changes.FIRST_BATCH} & {*changed}
+        ):
             raise ConfigMismatch(
                 f"these have changed since the run in {folder} began: {'; '.join(changed)}. {AFTER_A_CHANGE}"
             )
@@ -256,12 +260,6 @@ def _check_same_functions(folder: Path, stored: Mapping[str, Any], new: Mapping[
             "now computes something else, delete that folder or use another one"
             + ("" if is_same else ". The cause may also be the other machine, or other versions")
         )
-
-
-def _has_same_library(old: Mapping[str, Any], new: Mapping[str, Any]) -> bool:
-    """Return whether two environments have the same packages. The commit around an installed one is the user's."""
-    is_same_source = registry.is_installed(sys.modules[__name__]) or old.get("commit") == new["commit"]
-    return is_same_source and old.get("versions") == new["versions"]
 
 
 def _apart_from_rewriting(changed: list[str], stored: Mapping[str, Any], records: Records) -> list[str]:
