@@ -423,7 +423,10 @@ def _open_feed(
     # a dry run needs no copy on each device
     feed = Feed(data, None if dry_run.recorder() else mesh, is_saved=is_saved, num_seeds=num_seeds, frozen=frozen)
     if feed.is_by_seed and options.seed_strategy == "vmap":
-        raise ValueError("seed_strategy = 'vmap' does not work with a loader for each seed; it must be 'loop'")
+        raise ValueError(
+            "seed_strategy = 'vmap' does not work with a loader for each seed; it must be 'loop', unless all seeds "
+            "read one loader with share_batches=True"
+        )
     if feed.is_host_fed and not feed.is_by_seed and num_seeds > 1 and not options.share_batches:
         raise ValueError(
             "all seeds would get the same batches, so intervals over them would be too narrow; pass a function "

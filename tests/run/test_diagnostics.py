@@ -9,6 +9,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from any_optimizer import build_of
 
 from elastic_jax import algorithms, base, devices, metrics, oracles, run
 from elastic_jax._metrics import noise
@@ -29,7 +30,7 @@ MORE = {
 
 
 def start(name: str, num_steps: int = 400, *, given: Any = None, wanted: Any = None, **settings: Any) -> run.Result:
-    algorithm = algorithms.variant(name).build(PROBLEM.oracle, num_workers=N, **{"step_size": 0.1, **(given or {})})
+    algorithm = build_of(algorithms.variant(name))(PROBLEM.oracle, num_workers=N, **{"step_size": 0.1, **(given or {})})
     key = jax.random.key(1)
     settings = {"metrics": wanted or WANTED, "progress": False, **settings}
     return run.run(algorithm, jnp.ones(DIM), PROBLEM.data, num_steps=num_steps, key=key, **settings)

@@ -102,6 +102,7 @@ class Job(NamedTuple):
         algorithm, params, feed, measured, mesh = self.parts()
         options |= {name: getattr(self, name) for name in ("seeds", "seed_strategy", "share_schedule", "chunk")}
         options = {"num_steps": T, "metrics": measured, "mesh": mesh, "progress": False, **options}
+        options["share_batches"] = True  # the reference reads one loader
         result = run.run(algorithm, params, feed, key=key, **options)
         return devices.gather(result.state), result.history
 
