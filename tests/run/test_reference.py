@@ -34,7 +34,7 @@ EXAMPLES = DRAW.normal(size=(M, 4)), LABELS
 ROUNDING = {"rtol": 1e-9, "atol": 1e-12}
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.filterwarnings("ignore:.*(decoded wrongly|gathers|every device|the same batches):"),
+    pytest.mark.filterwarnings("ignore:.*(decoded wrongly|gathers|every device):"),
 ]
 
 

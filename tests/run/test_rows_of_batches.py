@@ -127,15 +127,14 @@ CASES = {
     "steps in a loop": (fedbuff_sgd.build(ORACLE, num_workers=N, num_awaited=2, local_steps=3), {}),
     "own oracle": (parameter_server_sgd.build(own_oracle, num_workers=N, step_size=0.01), {}),
     "own metric": (SERVER, {"metrics": {"neighbour": NEIGHBOUR}}),
-    "batched seeds": (SERVER, {"seeds": 3, "seed_strategy": "vmap"}),
-    "looped seeds": (SERVER, {"seeds": 2, "seed_strategy": "loop"}),
+    "batched seeds": (SERVER, {"seeds": 3, "seed_strategy": "vmap", "share_batches": True}),
+    "looped seeds": (SERVER, {"seeds": 2, "seed_strategy": "loop", "share_batches": True}),
     "mesh": (FEDERATED(oracles.from_loss(loss, mesh=devices.make_mesh(4))), {"mesh": devices.make_mesh(4)}),
 }
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("case", CASES)
-@pytest.mark.filterwarnings("ignore:all seeds get the same batches")
 def test_a_run_draws_rows_for_several_steps_at_once(case, counted):
     algorithm, more = CASES[case]
     batches = feed(5)

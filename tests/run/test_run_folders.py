@@ -116,6 +116,7 @@ def described(optimizer):
     ],
 )
 def test_another_part_or_optimiser_is_noticed(first, second, difference, tmp_path):
+    first, second = ({**parts, "own_optimizers": True} for parts in (first, second))
     start(tmp_path, 5, parts=first)
     start(tmp_path, 6, parts=first)
     with pytest.raises(run.ConfigMismatch, match=re.escape(difference)):
