@@ -7,6 +7,7 @@ Stored runs find their checks by label, and their checkpoints have what the chec
 """
 
 import importlib
+import inspect
 import json
 import lzma
 import sys
@@ -46,7 +47,7 @@ def cases_of(name, module):
     """Yield the cases of the laws and of the theory for one variant, with few workers and with many."""
     few = list(cases.of_module(name, module))
     few += [cases.Case(f"{name}({label})", module, parts) for label, parts in settings.PARTS.items()]
-    if name == "swarm_sgd":  # its stored cases have the default of 0.6.0
+    if "balanced" in inspect.signature(module.build).parameters:  # stored cases have the default of 0.6.0
         few = [cases.Case(case.name, module, {"balanced": False, **case.arguments}) for case in few]
         few.append(cases.Case(f"{name}(balanced=True)", module, {"balanced": True}))
     for case in few:
