@@ -95,8 +95,8 @@ class Compare(Look):
     reach: Annotated[tuple[str, ...], tyro.conf.UseAppendAction, tyro.conf.arg(metavar="VALUE")] = ()
     """Also compare the bits and seconds until the metric reached this value, e.g. 0.5.
 
-    For another metric, write METRIC=VALUE. If it is no loss, error, distance or accuracy,
-    write 'METRIC>=VALUE' or 'METRIC<=VALUE'. This flag can be repeated.
+    For another metric, write METRIC=VALUE. Unless it is a loss, error, distance or
+    accuracy, write 'METRIC>=VALUE' or 'METRIC<=VALUE'. This flag can be repeated.
     """
     table: Annotated[tuple[Path, ...], tyro.conf.UseAppendAction, tyro.conf.arg(metavar="FILE")] = ()
     """Write the table as LaTeX (.tex), Markdown (.md) or CSV (.csv).

@@ -397,7 +397,7 @@ class Flags:
     checkpoint_every: int | None = None
     """Save a checkpoint every so many steps; default: only at the end or when interrupted."""
     on_change: Literal["raise", "continue"] = field(default="raise", kw_only=True)
-    """What to do if your loss or variant has changed since the run began."""
+    """Refuse to resume, or continue, if your loss or variant has changed since the run began."""
 
     def __post_init__(self) -> None:
         # a run is recorded, and its folder is named, in the same way for "DiLoCo" and "diloco"

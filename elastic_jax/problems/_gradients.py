@@ -54,7 +54,7 @@ def shards_and_oracle(
         labels = splits.labels_of(dataset, given["split"])
     elif given["split"] == "by_worker":
         name = getattr(dataset, "name", "the data set")
-        raise ValueError(f"{name} has no owners, which split = 'by_worker' needs. {splits.NAME_OWNERS}")
+        raise ValueError(f"{name} does not have owners, which split = 'by_worker' needs. {splits.NAME_OWNERS}")
     shards = data.shard(examples, labels=labels, min_size=size or 1, **{name: given[name] for name in _SPLIT_ARGUMENTS})
     made: Any = oracle(loss, batch_size=size, **{name: given[name] for name in _ORACLE_ARGUMENTS})
     made.keywords["value_and_grad"].shard_sizes = tuple(shards.sizes.tolist())

@@ -119,7 +119,7 @@ def run(
         share_schedule: whether all seeds get the same schedule (which workers compute,
             when, and how late). Each seed still draws its own samples.
         share_batches: whether all seeds get the same batches from one loader. Otherwise,
-            `data.batches` draws anew for each seed, and another loader must be given as
+            `data.batches` draws separately for each seed, and another loader must be given as
             a function `loader(seed)`.
         seed_strategy: how the seeds are computed. "vmap" computes all seeds in one
             batched step. "loop" runs them separately with one program; on the CPU,
@@ -157,7 +157,7 @@ def run(
             the run is saved only at its end or when it is interrupted.
         on_change: what to do if the loss, the step, a metric or a loader's batches have
             changed since the run in `run_dir` began. "raise" raises `ConfigMismatch`.
-            "continue" keeps the stored steps, and goes on with the change.
+            "continue" keeps the stored steps, and resumes with the change.
         config: further plain data to record, and to compare when the run resumes.
         config_defaults: the values to assume for keys of `config` that an older record
             does not have.

@@ -1,7 +1,7 @@
 """Values of a user's loss and gradient, which tell a rewritten loss from another one.
 
 They are taken for one batch of worker 0, near the starting point. The point is moved,
-since a change can hide at the start: a penalty has no gradient at 0.
+since a change can hide at the start: the gradient of a penalty vanishes at 0.
 """
 
 from collections.abc import Sequence

@@ -46,7 +46,7 @@ _HELD = "lock.held"
 """Lock file used instead of `LOCK` on storage without `flock`."""
 OWNER = "process.json"
 LOSS_VALUES = "loss_values"
-"""Entry of `CONFIG`. Runs of 0.6.0 and earlier lack it, and only warn of a changed function."""
+"""Entry of `CONFIG`. Runs of 0.6.0 and earlier do not have it, and only warn of a changed function."""
 LIBRARY = "library"
 """Entry of `CONFIG` that identifies the library with which the run began."""
 CHECKSUM = re.compile(r'"(.*float\d*\[.*\]) crc32 \w+" -> "\1 crc32 \w+"$')
@@ -54,7 +54,7 @@ CHECKSUM = re.compile(r'"(.*float\d*\[.*\]) crc32 \w+" -> "\1 crc32 \w+"$')
 
 
 AFTER_A_CHANGE = (
-    "Use another folder, or undo the change. To keep the stored steps and go on with the change, pass "
+    "Use another folder, or undo the change. To keep the stored steps and continue with the change, pass "
     "on_change='continue' (--on-change continue)"
 )
 
@@ -223,7 +223,7 @@ def _check_same_config(
 
     lines = "\n  ".join(mismatches)
     if any(line.startswith("own_loaders") for line in mismatches) and not stored["run"].get("own_loaders"):
-        lines += "\nIts seeds share one loader; to go on with that, pass share_batches=True"
+        lines += "\nIts seeds share one loader; to continue with that, pass share_batches=True"
     if _rounds_alike(stored["environment"], record["environment"]) or not all(map(CHECKSUM.search, mismatches)):
         raise ConfigMismatch(
             f"{folder} holds a run with another configuration; use another folder, or the old settings:\n  {lines}"
