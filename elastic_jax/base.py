@@ -89,7 +89,7 @@ import optax
 from jax import Array
 
 from elastic_jax import _engine, keys, stacked
-from elastic_jax._core import arguments, descriptions, skips
+from elastic_jax._core import arguments, descriptions, precision, skips
 from elastic_jax._core.tracing import counting, or_usual_keys, replaced_oracle, traced_once
 
 PyTree: TypeAlias = Any
@@ -467,6 +467,12 @@ class Algorithm(NamedTuple):
     """{name: value} for the oracle and the hyper-parameters bound to the functions."""
     asked: Mapping[str, Any] = descriptions.Arguments()
     """Arguments of `build` that reach the functions only in another form."""
+    pure_half_precision: bool = False
+    """Whether runs keep the state of a bfloat16 or float16 model in those dtypes.
+
+    Small updates then round away. By default, runs keep the state in float32, and round
+    the views for the model. Set it by `algorithm._replace(pure_half_precision=True)`.
+    """
 
     @property
     def name(self) -> str:
@@ -481,8 +487,9 @@ class Algorithm(NamedTuple):
         return f"{self.name}.build(\n{''.join(lines)})"
 
     def _as_recorded(self) -> dict[str, Any]:
-        """Return the fields for `descriptions`, except those the functions show."""
-        return {name: value for name, value in self._asdict().items() if name not in ("variant", "arguments", "asked")}
+        """Return the fields for `descriptions`, except those that the functions or the run show."""
+        shown = ("variant", "arguments", "asked", "pure_half_precision")
+        return {name: value for name, value in self._asdict().items() if name not in shown}
 
 
 jax.tree_util.register_static(Algorithm)  # a `metrics.Moment` has one, and can be an argument of a jitted function
@@ -734,10 +741,13 @@ class _CheckedOracle(partial[tuple[Array, PyTree]]):
 
 def _checked(keys: Array, views: PyTree, data: PyTree, workers: Array, /, *, oracle: Oracle) -> tuple[Array, PyTree]:
     """Call the oracle, and check the shapes and dtypes of its losses and gradients."""
-    result = (replaced_oracle.value or oracle)(keys, views, data, workers)
+    seen = views if replaced_oracle.value else precision.rounded(views)
+    result = (replaced_oracle.value or oracle)(keys, seen, data, workers)
     losses, grads = arguments.pair("oracle(keys, views, data, workers)", result, "(losses, grads)")
     losses = arguments.floats("losses", losses, workers.shape)
-    grads = arguments.like("grads", grads, views, "views")
+    grads = arguments.like("grads", grads, seen, "views")
+    if seen is not views:
+        grads = precision.widened(grads)
     if counting.value:
         grads = stacked.only_rows(_engine.oracle_calls.marker(grads), grads)
     return losses, grads

@@ -206,6 +206,20 @@ def optimizer_states(
     return Invariant("optimizer_states", fields | {"next_averaging": counter})
 
 
+def carried_states(states: str, optimizer: str = "optimizer") -> Invariant:
+    """Declare that a field keeps the states of an optimiser that `optimizer_states` does not describe.
+
+    Such an optimiser gets trackers, signs or an outer change in place of the step's
+    gradients, or it steps only now and then. The check is that a step gives the optimiser
+    the stored state, and stores the one that it gets back.
+
+    Args:
+        states: the name of the field with the states.
+        optimizer: the name of the argument with the optimiser.
+    """
+    return Invariant("carried_states", {"opt_states": states}, {"optimizer": optimizer})
+
+
 # Gradients and messages.
 
 

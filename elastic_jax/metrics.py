@@ -36,7 +36,7 @@ import jax.numpy as jnp
 from jax import Array
 
 from elastic_jax import _engine, clocks, links, optimizers, stacked
-from elastic_jax._core import arguments, descriptions, frozen_weights, limits
+from elastic_jax._core import arguments, descriptions, frozen_weights, limits, precision
 from elastic_jax._core.tracing import with_new_identity
 from elastic_jax._engine import packing
 from elastic_jax._methods import stored
@@ -829,9 +829,10 @@ def _is_active(moment: Moment) -> Array:
 def _evaluation_params(moment: Moment) -> Params:
     """Return the parameters at which x_t is evaluated.
 
-    Some optimisers replace x_t, for example by an average.
+    Some optimisers replace x_t, for example by an average. A half-precision model gets
+    them in its own dtypes.
     """
-    return optimizers.evaluation_params(moment.params, moment.state)
+    return precision.rounded(optimizers.evaluation_params(moment.params, moment.state))
 
 
 def _objective(moment: Moment, *, problem: Problem) -> Array:

@@ -35,7 +35,7 @@ import optax
 from jax import Array, lax
 from jax.sharding import PartitionSpec
 
-from elastic_jax._core import arguments, arrays, layouts, limits, platforms, pooling, products, pytrees
+from elastic_jax._core import arguments, arrays, layouts, limits, platforms, pooling, precision, products, pytrees
 from elastic_jax._core.opt_states import (
     at_step as at_step,
     init_optimizer as init_optimizer,
@@ -490,14 +490,18 @@ def num_elements(params: PyTree) -> int:
 
 
 def num_bytes(tree: PyTree) -> int:
-    """Return the number of bytes in the leaves. Typed keys count as their key data."""
+    """Return the number of bytes in the leaves. Typed keys count as their key data.
+
+    In a step, the float32 copy of a half-precision model counts as that model does, since
+    it is sent in the model's dtypes.
+    """
 
     def of_leaf(leaf: Any) -> int:
         if arrays.has_key_dtype(leaf):
             leaf = jax.eval_shape(jax.random.key_data, leaf)
         return int(leaf.size * leaf.dtype.itemsize)
 
-    return sum(of_leaf(leaf) for leaf in jax.tree.leaves(tree))
+    return sum(of_leaf(leaf) for leaf in jax.tree.leaves(precision.as_sent(tree)))
 
 
 def _rounded_once(operation: Callable[[Array, Array], Array], first: Array, second: Any) -> Array:

@@ -23,10 +23,8 @@ from proofs_check import live, settings
 PARAMS = {"bias": jnp.zeros(2, jnp.float32), "weight": jnp.zeros((2, 2), jnp.float32)}
 ORACLE = oracles.from_loss(lambda params, _: jnp.sum(params["weight"]) + jnp.sum(params["bias"]))
 TEMPLATES = ("synchronous", "local", "server", "gossip", "asynchronous")
-NEWER = set()
-"""Ids of the checks that were added since the last release."""
-NEWER_IN_TEMPLATES = {"optimizers"}
-"""Ids of the checks that the templates have declared since 0.5.0."""
+NEWER = {"optimizers"}
+"""Ids of the checks that some variants have gained since the last release."""
 ADDED_SINCE = {
     "eecf642": NEWER,
     "381392c": NEWER,

@@ -125,6 +125,8 @@ class Fixed(NamedTuple):
 
     A hyper-parameter is in a field `hyperparams`, or is a constant number.
     """
+    unread: tuple[bool, ...]
+    """For each leaf of the parameters, whether its gradient affects neither an update nor the state."""
 
 
 def find_fixed_leaves(optimizer: optax.GradientTransformation, params: PyTree) -> Fixed:
@@ -154,7 +156,9 @@ def _trace_fixed_leaves(
             break
 
     state_leaves = zip(are_named, values, jax.tree.leaves(state), strict=True)
+    are_read = _engine.jaxprs.needed_arguments(update, [True] * len(update.out_avals))
     return Fixed(
+        unread=tuple(not is_read for is_read in are_read[: len(leaf_types)]),
         updates=tuple(value == 0 for value in results[: len(leaf_types)]),
         state=tuple(is_named or (value is not None and not leaf.shape) for is_named, value, leaf in state_leaves),
     )
@@ -250,6 +254,11 @@ def update_optimizer(
     # optimisers mix integers and floats, even if the user's settings forbid it
     with jax.numpy_dtype_promotion("standard"):
         return optax.with_extra_args_support(optimizer).update(grad, opt_state, params, **extra_args)
+
+
+def has_masks(state: PyTree) -> bool:
+    """Return whether an optimiser with this state may treat some leaves differently."""
+    return "MaskedState" in _type_names(state)
 
 
 def _type_names(state: PyTree) -> Iterator[str]:

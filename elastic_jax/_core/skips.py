@@ -11,6 +11,9 @@ the step of every method that has such an optimiser and keeps gradients:
 The whole state is kept, since a part of it would no longer fit the rest: memories would
 miss what other workers have sent, and a table would disagree with its counts. A method
 that hands its gradients straight to the optimiser needs no guard, and gets none.
+
+The guard also zeroes the gradients of frozen leaves, which the optimiser never reads. They
+would fill the memories, take the place of other entries in messages, and may be NaN.
 """
 
 import functools
@@ -26,6 +29,7 @@ from jax import Array
 
 from elastic_jax import _engine
 from elastic_jax._core import opt_states, products, pytrees
+from elastic_jax._core.tracing import replaced_oracle
 
 PyTree: TypeAlias = Any
 _COUNTS = ("notfinite_count", "last_finite", "total_notfinite", "skip_state")
@@ -37,7 +41,7 @@ _KEEPS_NANS = (
     "NaN would stay there forever. Remove NaNs where the gradients are computed, or use `optax.apply_if_finite`"
 )
 _SKIPS_TOO_LATE = (
-    "{} skips what is not finite, but by then an overflow has spoilt the workers' parameters and optimiser states. "
+    "{} would skip what is not finite only after an overflow has spoilt the workers' parameters and optimiser states. "
     "Wrap `optimizer` in `optax.apply_if_finite`, too"
 )
 
@@ -86,10 +90,8 @@ def guard(init: Any, step: Any, global_params: Callable[[PyTree], PyTree], name:
         name: the method's name, for messages.
 
     Raises:
-        ValueError: the optimiser zeroes NaNs, but the state would keep them.
-
-    Warns:
-        UserWarning: only an outer optimiser skips what is not finite.
+        ValueError: the optimiser zeroes NaNs, but the state would keep them; or only an
+            outer optimiser skips what is not finite.
     """
     keywords = getattr(step, "keywords", {})
     states = {
@@ -104,19 +106,32 @@ def guard(init: Any, step: Any, global_params: Callable[[PyTree], PyTree], name:
     if _zeroes_nans(trial_state) and _keeps_gradients_of_matrix(init, step):
         raise ValueError(_KEEPS_NANS.format(name))
     if trial_state is not None and not can_skip(trial_state):
-        for argument in (argument for argument, other in states.items() if can_skip(other)):
-            warnings.warn(_SKIPS_TOO_LATE.format(f"the {argument} of {name}"), stacklevel=4)
-        return step
+        if argument := next((argument for argument, other in states.items() if can_skip(other)), None):
+            raise ValueError(_SKIPS_TOO_LATE.format(f"the {argument} of {name}"))
+        if not opt_states.has_masks(trial_state):
+            return step
 
     @functools.wraps(step.func)
     def guarded(key: Array, state: PyTree, data: PyTree, **keywords: Any) -> tuple[PyTree, Any]:
         bound = partial(step.func, **keywords)
         if trial_state is None and _zeroes_nans(state) and _keeps_gradients(bound, key, state, data):
             raise ValueError(_KEEPS_NANS.format(name))
+        are_unread = opt_states.find_fixed_leaves(keywords["optimizer"], jax.eval_shape(global_params, state)).unread
+        if any(are_unread) and not all(are_unread) and _keeps_gradients(bound, key, state, data):
+            bound = partial(bound, oracle=partial(_without_unread, are_unread, keywords["oracle"]))
         return _step_or_skip(bound, global_params, key, state, data)
 
     guarded.__qualname__ = getattr(step.func, "__qualname__", type(step.func).__qualname__)  # run folders record it
     return partial(guarded, **keywords)
+
+
+def _without_unread(are_unread: tuple[bool, ...], oracle: Any, *arguments: Any) -> tuple[Array, PyTree]:
+    losses, grads = oracle(*arguments)
+    if replaced_oracle.value:  # a check of where gradients are computed
+        return losses, grads
+    leaves, treedef = jax.tree.flatten(grads)
+    pairs = zip(are_unread, leaves, strict=True)
+    return losses, treedef.unflatten([jnp.zeros_like(leaf) if is_unread else leaf for is_unread, leaf in pairs])
 
 
 def _zeroes_nans(state: PyTree) -> bool:

@@ -71,7 +71,11 @@ def build_variant(
 ) -> Algorithm:
     """Call a variant's `build`, with errors that suggest the names of its arguments."""
     fixed = {"num_workers": num_workers} | ({} if step_size is None else {"step_size": step_size})
-    return by_name.call(partial(algorithms.variant(variant).build, oracle), bound, what=variant, **fixed)
+    is_pure = arguments.flag("pure_half_precision", bound.pop("pure_half_precision", False))
+    algorithm: Algorithm = by_name.call(
+        partial(algorithms.variant(variant).build, oracle), bound, what=variant, **fixed
+    )
+    return algorithm._replace(pure_half_precision=True) if is_pure else algorithm
 
 
 def sizes_as_weights(

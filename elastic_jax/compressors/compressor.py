@@ -12,7 +12,7 @@ from jax import Array
 from jax.flatten_util import ravel_pytree
 
 from elastic_jax import _engine, stacked
-from elastic_jax._core import arguments, descriptions
+from elastic_jax._core import arguments, descriptions, precision
 from elastic_jax._core.descriptions import as_text
 from elastic_jax._core.products import wide as wide
 from elastic_jax.base import PyTree
@@ -290,7 +290,7 @@ def sizes(message: PyTree, whole: bool) -> list[tuple[int, int]]:
 
     Empty vectors are left out.
     """
-    vectors = [(leaf.size, 8 * leaf.dtype.itemsize) for leaf in _nonempty_leaves(message)]
+    vectors = [(leaf.size, 8 * leaf.dtype.itemsize) for leaf in _nonempty_leaves(precision.as_sent(message))]
     if whole and vectors:
         lengths, widths = zip(*vectors, strict=True)
         return [(sum(lengths), max(widths))]
@@ -302,7 +302,7 @@ def _bits(message: PyTree, *, bits: Callable[[int, int], int], whole: bool) -> i
 
 
 def _bits_of_chunks(message: PyTree, *, bits: Callable[[int, int], int]) -> int:
-    leaves = _nonempty_leaves(message)
+    leaves = _nonempty_leaves(precision.as_sent(message))
     return sum(number * bits(size, 8 * leaf.dtype.itemsize) for leaf in leaves for number, size in chunks.sizes(leaf))
 
 

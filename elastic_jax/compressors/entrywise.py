@@ -16,7 +16,7 @@ import numpy as np
 from jax import Array, lax
 
 from elastic_jax import _engine
-from elastic_jax._core import arguments, descriptions, platforms
+from elastic_jax._core import arguments, descriptions, platforms, precision
 from elastic_jax.base import PyTree
 from elastic_jax.compressors import chunks, split
 from elastic_jax.compressors.compressor import (
@@ -525,7 +525,7 @@ def _chunk_counts(message: PyTree, k: int, divisor: int) -> list[tuple[int, int,
     """
     return [
         (number, size, min(k, size), 8 * leaf.dtype.itemsize)
-        for leaf in jax.tree.leaves(message)
+        for leaf in jax.tree.leaves(precision.as_sent(message))
         for number, size in (chunks.sizes(leaf, divisor=divisor) if leaf.size else ())
     ]
 

@@ -11,7 +11,7 @@ import jax.numpy as jnp
 from jax import Array
 
 from elastic_jax import _engine, stacked
-from elastic_jax._core import arguments, descriptions, limits, products
+from elastic_jax._core import arguments, descriptions, limits, precision, products
 from elastic_jax.base import PyTree
 from elastic_jax.compressors import split
 from elastic_jax.compressors.compressor import UNKNOWN, AllReduce, Compressor, decode_whole, map_with_keys, wide
@@ -204,7 +204,7 @@ def _low_rank_approximation(key: Array, leaf: Array, rank: int, num_iterations: 
 def num_bits(message: PyTree, *, rank: int, rate: float = 1.0) -> int:
     """Return the bits of all matrices' factors and of the uncompressed leaves."""
     total = 0
-    for leaf in jax.tree.leaves(message):
+    for leaf in jax.tree.leaves(precision.as_sent(message)):
         shape = sides(leaf, rank, rate)
         total += 8 * leaf.dtype.itemsize * (rank * sum(shape) if shape else leaf.size)
     return total

@@ -11,6 +11,7 @@ from jax import Array
 from jax.flatten_util import ravel_pytree
 
 from elastic_jax import stacked
+from elastic_jax._core import precision
 from elastic_jax.base import PyTree
 from elastic_jax.compressors import split
 from elastic_jax.compressors.compressor import UNKNOWN, Compressor, decode_whole
@@ -89,8 +90,10 @@ def _bits(
 
     The indices cost the selection's bits minus the bits of its uncompressed numbers.
     """
+    message = precision.as_sent(message)
     value_shapes = _value_shapes(message, num_kept, whole=whole)
-    return selection.bits(message) - 8 * stacked.num_bytes(value_shapes) + values.bits(value_shapes)
+    with precision.model(None):  # the values have their dtypes already
+        return selection.bits(message) - 8 * stacked.num_bytes(value_shapes) + values.bits(value_shapes)
 
 
 def _contraction(

@@ -38,9 +38,11 @@ def _of_updates(default: Case, tried: list[Case], laws: set[str]) -> Iterator[st
         yield "where gradients are computed"
     if "updates" not in laws:
         yield "how gradients become updates"
-    has_states = any(getattr(each, "kind", None) == "optimizer_states" for each in _tested_invariants(tried))
+    kinds = {getattr(each, "kind", None) for each in _tested_invariants(tried)}
     has_optimizer = "optimizer" in default.invariants.arguments or any(not case.is_plain for case in tried)
-    if has_optimizer and not has_states:
+    if "carried_states" in kinds and "optimizer_states" not in kinds:
+        yield "what the optimiser gets as its gradient"
+    elif has_optimizer and "optimizer_states" not in kinds:
         yield "the optimiser's state, and so momentum and schedules (declare `invariants.optimizer_states`)"
     if "sgd limit" not in laws:
         yield "a limit of synchronous SGD (`SGD_LIMIT`)"

@@ -11,7 +11,7 @@ See docs/own_loop.md for a guide.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from typing import Any, cast
@@ -23,11 +23,12 @@ import optax
 from jax import Array
 
 from elastic_jax import devices, optimizers, stacked
-from elastic_jax._core import arguments, pytrees, shardings, skips, tied
+from elastic_jax._core import arguments, precision, shardings, tied
 from elastic_jax._engine.jax_internals import Tracer
-from elastic_jax._methods import given, idle_training, stored
+from elastic_jax._methods import given, idle_training, master_weights, stored
+from elastic_jax._migrations.loops import upgraded as upgraded
 from elastic_jax.base import Algorithm, Params, PyTree
-from elastic_jax.own_loop import _samples, _state
+from elastic_jax.own_loop import _state
 from elastic_jax.own_loop._state import State as State
 from elastic_jax.own_loop._stepping import Stepper
 
@@ -38,6 +39,7 @@ def as_optax(
     key: Array | None = None,
     axis_name: str | None = None,
     check_params: bool = True,
+    pure_half_precision: bool = False,
     **build_arguments: Any,
 ) -> Transformation:
     """Turn a distributed method into an optax transformation for your own training loop.
@@ -62,6 +64,9 @@ def as_optax(
             Under `jit` the check needs a host callback, so JAX can neither export the
             program nor keep it in the compilation cache. A program for several devices
             cannot fail safely, so it logs the error and returns NaN updates.
+        pure_half_precision: keep the state of a bfloat16 or float16 model in those dtypes,
+            in which small updates round away. By default the state is float32, and your
+            loop holds the rounded views.
         **build_arguments: the arguments of `build` except the oracle, such as
             `num_workers` and `optimizer`.
 
@@ -101,6 +106,8 @@ def as_optax(
             jax.random.wrap_key_data, jax.device_get(jax.random.key_data(key)), impl=jax.random.key_impl(key)
         )
         algorithm = arguments.instance("build(oracle, ...)", build(given.oracle), Algorithm, "made by base.bind")
+    if arguments.flag("pure_half_precision", pure_half_precision):
+        algorithm = algorithm._replace(pure_half_precision=True)
 
     stepper = Stepper(build, algorithm, make_key, axis_name, arguments.flag("check_params", check_params))
     # Trace a step on one matrix. An optimiser with masks would not fit it, and does not affect a refusal.
@@ -122,8 +129,8 @@ class Transformation(optax.GradientTransformationExtraArgs):
     and an `opt_state` that is replicated for pmap.
 
     Outside `jit`, the three methods that return parameters warn as `run.run` does after
-    its last step: if a schedule has ended early, if the optimiser keeps skipping, or if
-    half precision has rounded most updates away. Each warning is given once.
+    its last step: if a schedule has ended early, or if the optimiser keeps skipping.
+    Each warning is given once.
     """
 
     @property
@@ -186,6 +193,8 @@ class Transformation(optax.GradientTransformationExtraArgs):
     def _read_params(self, read: Callable[[Algorithm, PyTree], Params], opt_state: PyTree) -> Params:
         variant = self._field(opt_state, "variant")
         params = _read(read, self.algorithm, variant)
+        with master_weights.of_model(self._stepper.traced.get("algorithm", self.algorithm)):
+            params = precision.rounded(params)
         if any(isinstance(leaf, Tracer) for leaf in jax.tree.leaves(params)):
             return params
 
@@ -193,32 +202,8 @@ class Transformation(optax.GradientTransformationExtraArgs):
         num_steps = int(np.max(devices.gather(state.num_steps)))
         warn = partial(self._stepper.warn_once, stacklevel=3)
         warn("skips", idle_training.skip_warnings(variant, num_steps))
-        warn("rounding", self._rounding_warnings(state, variant, params, num_steps))
         warn("schedule", idle_training.schedule_warnings(self.algorithm, variant, num_steps))
         return params
-
-    def _rounding_warnings(self, opt_state: State, variant: PyTree, params: Params, num_steps: int) -> Iterator[str]:
-        """Yield the warning of `run.run` about half precision, from a sample of the start."""
-        if all(leaf.dtype.itemsize >= 4 for leaf in jax.tree.leaves(params)):
-            return
-        is_early = (
-            not num_steps
-            or any(idle_training.short_run_warnings(self.algorithm, params, num_steps))
-            or idle_training.is_warming_up(self.algorithm, params, num_steps)
-            or (skips.can_skip(variant) and skips.is_skipping(variant))
-        )
-        if is_early:  # unlike a run, the loop may continue
-            return
-        sizes = np.array([leaf.size for leaf in jax.tree.leaves(params)])
-
-        def fraction_moved(indices: list[int]) -> float:
-            samples = self._field(opt_state, "samples")
-            fractions = np.asarray(_read(_fractions_moved, self.algorithm, (samples, variant)))
-            return float(np.average(fractions[indices], weights=sizes[indices]))
-
-        is_served = stored.model(variant, params) is not params
-        shapes = pytrees.shapes(params)
-        yield from idle_training.rounding_warnings(self.algorithm, shapes, fraction_moved, is_served=is_served)
 
     def _field(self, opt_state: PyTree, name: str) -> Any:
         state = _state.find(opt_state)
@@ -237,11 +222,6 @@ def _read(read: Callable[[Algorithm, PyTree], PyTree], algorithm: Algorithm, sta
 
 def _first_copy(_: Algorithm, copies: PyTree) -> PyTree:
     return stacked.first(copies)
-
-
-def _fractions_moved(algorithm: Algorithm, samples_and_state: tuple[Array, PyTree]) -> Array:
-    samples, state = samples_and_state
-    return _samples.fractions_moved(samples, stored.model(state, algorithm.global_params(state)))
 
 
 def _global_params(algorithm: Algorithm, state: PyTree) -> Params:

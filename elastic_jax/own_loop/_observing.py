@@ -40,13 +40,9 @@ def attach(observer: Observer, tx: Transformation, kind: type[Kind]) -> Kind:
 
 
 def read(tx: Transformation, opt_state: PyTree) -> Observed:
-    """Read the state of a loop, outside `jit`.
-
-    From then on, `tx` does not warn of updates that round away. The observer reports them.
-    """
-    tx._stepper.warned.add("rounding")
+    """Read the state of a loop, outside `jit`."""
     records, num_steps, state = (tx._field(opt_state, name) for name in ("observed", "num_steps", "variant"))
-    return Observed(tx._stepper.observer, records, int(num_steps), state, tx.global_params(opt_state))
+    return Observed(tx._stepper.observer, records, int(num_steps), state, tx.algorithm.global_params(state))
 
 
 def states_of_wrappers(opt_state: PyTree) -> PyTree:

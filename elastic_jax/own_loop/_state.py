@@ -12,7 +12,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array
 
-from elastic_jax._core import arrays, opt_states
+from elastic_jax._core import arrays, opt_states, precision
 from elastic_jax.base import PyTree
 
 _CHAINED = (
@@ -192,6 +192,22 @@ def check_fits(state: State, variant: PyTree, num_rows: int, num_workers: int) -
         f"{detail}. To change the number, read the old tx's `global_params(opt_state)`, and pass them to the new "
         "`tx.replicate` and `tx.init`"
     )
+
+
+def in_dtypes_of_model(x: PyTree, params: PyTree) -> PyTree:
+    """Return the shapes of a state's x, in half precision wherever `params` are.
+
+    Raises:
+        ValueError: the state itself is in half precision.
+    """
+    if any(map(precision.is_half, jax.tree.leaves(x))):
+        raise ValueError(
+            "opt_state is in half precision, in which small updates round away, and tx keeps it in float32. Restore "
+            "it by `own_loop.upgraded`, or continue as it began with `as_optax(..., pure_half_precision=True)`"
+        )
+    if jax.tree.structure(x) != jax.tree.structure(params):  # `update` reports that
+        return x
+    return jax.tree.map(lambda leaf, own: leaf.update(dtype=own.dtype) if precision.is_half(own) else leaf, x, params)
 
 
 def without_variables(tree: PyTree) -> PyTree:

@@ -15,7 +15,7 @@ from jax import Array, lax
 from elastic_jax import base, stacked
 from elastic_jax._core import arguments, pytrees, shardings, tied
 from elastic_jax._engine.jax_internals import Tracer
-from elastic_jax._methods import given, idle_training
+from elastic_jax._methods import given, idle_training, master_weights
 from elastic_jax._methods.start import first_state, init_key
 from elastic_jax.base import Algorithm, Info, Oracle, Params, PyTree
 from elastic_jax.own_loop import _samples, _slips, _state, _wrappers
@@ -43,7 +43,7 @@ class Observer(Protocol):
     def update(self, observed: PyTree, step: Step) -> PyTree:
         """Return the records with one more step."""
 
-    def read_ahead(self, state: PyTree, views: PyTree) -> Array | None:
+    def read_ahead(self, observed: PyTree, state: PyTree, views: PyTree) -> Array | None:
         """Return True, bool[], computed from what `update` will read of the old state.
 
         A step that depends on this value can overwrite the state in place. Otherwise XLA
@@ -62,8 +62,8 @@ class Stepper:
     axis_name: str | None
     check_params: bool
     observer: Observer | None = None
-    traced: dict[str, int] = field(default_factory=dict)
-    """A cache for the number of rows k, filled once a step has been traced."""
+    traced: dict[str, Any] = field(default_factory=dict)
+    """What is known once a step has been traced: the number of rows k, and the algorithm for the model."""
     warned: set[str] = field(default_factory=set)
     """The topics of the warnings that were given."""
 
@@ -76,6 +76,11 @@ class Stepper:
             raise given.RefusedError(self.algorithm, reason)
         self.traced["num_rows"] = needs.num_rows
         return needs
+
+    def algorithm_for(self, params: Params) -> Algorithm:
+        """Return the algorithm that steps a model with the shapes and dtypes of `params` [...]."""
+        algorithm = self.traced["algorithm"] = master_weights.kept(self.algorithm, params)
+        return algorithm
 
     def warn_once(self, topic: str, reasons: Iterable[str], *, stacklevel: int) -> None:
         """Warn of the first reason, unless this transformation has warned of `topic`."""
@@ -134,15 +139,17 @@ class Stepper:
         k = len(state.workers)
         key = base.step_key(self.make_key(), t)
         x = self._check_state(state, params)
+        algorithm = self.algorithm_for(x)
         data = self._gather(grads, losses, params, x)
         old, observed = _state.unpack((state.variant, state.observed), jax.eval_shape(self._begin, x))
 
         if self.observer:  # checks use the views: unless they are read before the step, XLA copies a large table
-            old_views, data = stacked._once((given.read(self.algorithm, key, old, k)[0], data), old)
-            if (is_read := self.observer.read_ahead(old, old_views)) is not None:
+            old_views, data = stacked._once((given.read(algorithm, key, old, k)[0], data), old)
+            if (is_read := self.observer.read_ahead(observed, old, old_views)) is not None:
                 data = data._replace(grads=stacked.where(is_read, data.grads, stacked.zeros(data.grads, is_wide=False)))
-        variant, info = self.algorithm.step(key, old, data)
-        views, workers = given.read(self.algorithm, base.step_key(self.make_key(), t + 1), variant, k)
+        variant, info = algorithm.step(key, old, data)
+        views, workers = given.read(algorithm, base.step_key(self.make_key(), t + 1), variant, k)
+        views = stacked.like(views, params)
         own_views = views if self.axis_name is None else pytrees.take(views, lax.axis_index(self.axis_name))
         updates = stacked.subtract(stacked.wide(own_views), params)  # wide, so that half precision hits the views
 
@@ -161,7 +168,7 @@ class Stepper:
         first = params if self.axis_name else stacked.first(params)
         k = self.needs(first).num_rows
         variant, observed = self._begin(first)
-        views, workers = given.read(self.algorithm, base.step_key(self.make_key(), 0), variant, k)
+        views, workers = given.read(self.algorithm_for(first), base.step_key(self.make_key(), 0), variant, k)
         last_step = jnp.zeros(k, jnp.float32), jnp.zeros(k, jnp.int32), jnp.float32(0)
         variant, observed = _state.pack((variant, observed), params)
         return State(jnp.int32(0), variant, workers, *last_step, _samples.start(views), observed)
@@ -172,14 +179,16 @@ class Stepper:
 
     def _first_variant(self, params: Params) -> PyTree:
         key = self.make_key()
-        return first_state(self.algorithm, key, init_key(key), params)
+        return first_state(self.algorithm_for(params), key, init_key(key), params)
 
     def _check_state(self, state: State, params: PyTree) -> Params:
-        """Check that `state` fits this transformation, and return the shapes of x."""
+        """Check that `state` fits this transformation, and return the shapes of the model."""
         try:
             x = jax.eval_shape(self.algorithm.global_params, state.variant)
         except (TypeError, ValueError):  # such as a weighted mean over another number of workers
             x = pytrees.shapes(params) if self.axis_name else pytrees.row_shapes(params)
+        if not self.algorithm.pure_half_precision:
+            x = _state.in_dtypes_of_model(x, params)
         variant = jax.eval_shape(lambda x: _state.pack(self._first_variant(x), x), x)
         _state.check_fits(state, variant, self.needs(x).num_rows, self.algorithm.num_workers)
         return x

@@ -15,7 +15,8 @@ import jax.numpy as jnp
 from jax import Array
 
 from elastic_jax import devices, processes, stacked
-from elastic_jax._core import arrays, layouts, pytrees
+from elastic_jax._core import arrays, layouts, precision, pytrees
+from elastic_jax._methods import master_weights
 from elastic_jax._reports import console
 from elastic_jax.base import PyTree
 from elastic_jax.run._loop import Loop
@@ -206,6 +207,8 @@ def _collect_result(loop: Loop, seconds: float, compile_seconds: float, strategy
     state = _stack_states(*states) if strategy == "loop" else states[0]
     global_params = loop.program.algorithm.global_params
     params = global_params(state) if strategy is None else jax.vmap(global_params)(state)
+    with master_weights.of_model(loop.program.algorithm):
+        params = precision.rounded(params)
 
     mesh = loop.program.mesh
     # if no devices share a worker, each has held a whole set of parameters anyway

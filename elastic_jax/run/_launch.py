@@ -41,7 +41,7 @@ from elastic_jax._core.tracing import or_usual_keys, traced_once
 from elastic_jax._engine import packing, xla
 from elastic_jax._engine.jaxprs import selects_between_key_types
 from elastic_jax._io import files
-from elastic_jax._methods import declarations, idle_training
+from elastic_jax._methods import declarations, idle_training, master_weights
 from elastic_jax._methods.start import INIT as INIT, init_key
 from elastic_jax._metrics import weighting
 from elastic_jax.base import Algorithm, Params, Problem, PyTree
@@ -172,6 +172,8 @@ def launch(
 
     # 2. lay out
     variant = described or algorithm
+    if master_weights.are_needed(variant, param_shapes):
+        algorithm = master_weights.kept(algorithm, param_shapes)
     layout = _lay_out(algorithm, variant, param_shapes, data, points, options)
 
     # 3. warn
@@ -484,6 +486,7 @@ def check_state_fits(algorithm: Algorithm, init: Callable[[Array], Params], mesh
     key = jax.random.key(0)
     params = jax.eval_shape(partial(init), key)
     if stacked.num_bytes(params) >= limits.ALWAYS_FITS:
+        algorithm = master_weights.kept(algorithm, params)
         num_bytes = bytes_per_device((params, jax.eval_shape(algorithm.init, key, params)), mesh)
         _check_memory(algorithm, params, None, 0, num_bytes, "the parameters and the state")
 
@@ -623,6 +626,7 @@ def _open_run_folder(
         "per_gradient": feed.per_gradient(oracle),
         **({"own_starts": True} if starts[1:] else {}),
         **({"own_loaders": True} if feed.is_by_seed else {}),
+        **({"master_weights": True} if master_weights.are_needed(described, params) else {}),
     }
     if (weights := weighting.weights_of(described)) is not None:
         settings["objective_weights"] = weights.tolist()

@@ -13,7 +13,7 @@ from jax.sharding import NamedSharding, PartitionSpec
 
 from elastic_jax import metrics
 from elastic_jax._core import arrays
-from elastic_jax._methods import idle_training, stored
+from elastic_jax._methods import idle_training, master_weights, stored
 from elastic_jax.base import Algorithm, Params, PyTree
 from elastic_jax.run._program import Program
 from elastic_jax.run._results import Result
@@ -32,7 +32,8 @@ def final_values(program: Program, state: PyTree, data: PyTree) -> dict[str, PyT
         params = stored.model(state, program.algorithm.global_params(state))
         unknown: Any = None
         moment = metrics.Moment(unknown, params, unknown, unknown, state, unknown, data, algorithm=program.algorithm)
-        return {name: measure(moment) for name, measure in final_metrics(program).items()}
+        with master_weights.of_model(program.algorithm):
+            return {name: measure(moment) for name, measure in final_metrics(program).items()}
 
     values = (jax.vmap(measure_seed) if program.is_batched else measure_seed)(state)
     if program.mesh is None:
@@ -79,7 +80,8 @@ def _unmoved_model_warnings(algorithm: Algorithm, starts: Sequence[Params], resu
 
     is_served = model is not result.params
     shapes = jax.tree.map(lambda old, new: jax.ShapeDtypeStruct(jnp.shape(old), new.dtype), start, model)
-    yield from idle_training.rounding_warnings(algorithm, shapes, fraction_moved, is_served=is_served)
+    if algorithm.pure_half_precision:
+        yield from idle_training.rounding_warnings(algorithm, shapes, fraction_moved, is_served=is_served)
     if is_served and not _fraction_of_entries(_has_moved, pairs):
         yield "the run never changed the server's model, so the final values are those of the start"
 

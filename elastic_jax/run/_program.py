@@ -21,6 +21,7 @@ from elastic_jax._core import arguments, arrays, limits, pytrees, skips
 from elastic_jax._core.tracing import traced_once
 from elastic_jax._engine.jaxprs import prune_function
 from elastic_jax._engine.xla import in_place_options, jit_fast_compile
+from elastic_jax._methods import master_weights
 from elastic_jax.base import Algorithm, Info, Params, PyTree
 from elastic_jax.metrics import Metric, Moment, Running, Total, check_measure
 from elastic_jax.run import _reference
@@ -223,9 +224,10 @@ def update_running(
 
     def update_one(carried: PyTree, key: Array, state: PyTree, new_state: PyTree, info: Info) -> PyTree:
         moment = moment_of(program.algorithm, num_steps, data, key, state, new_state, info)._replace(is_last=is_last)
-        if isinstance(metric.measure, Total):
-            return _update_total(metric.measure, carried, moment)
-        new = cast(Running, metric.measure).update(carried, moment)
+        with master_weights.of_model(program.algorithm):
+            if isinstance(metric.measure, Total):
+                return _update_total(metric.measure, carried, moment)
+            new = cast(Running, metric.measure).update(carried, moment)
         return arguments.like("update(carried, moment)", new, carried, "start()")
 
     keys = _step_keys(program, keys, num_steps)
@@ -319,13 +321,14 @@ def _measure_one_seed(
 ) -> PyTree:
     moment = moment_of(algorithm, num_steps, data, key, state, new_state, info)
     measure = metric.measure
-    if isinstance(measure, Running):  # this function is only called for the shapes of the result
-        return measure.update(start_of(metric, algorithm, moment.params), moment)
-    if isinstance(measure, Total) and measure.start is not None:
-        return _update_total(measure, start_of(metric, algorithm), moment)[1]
-    if isinstance(measure, Total):
-        return jnp.sum(arguments.one_array("measure.per_step(moment)", measure.per_step(moment)))
-    return jax.tree.map(jnp.asarray, arguments.arrays("measure(moment)", measure(moment)))
+    with master_weights.of_model(algorithm):
+        if isinstance(measure, Running):  # this function is only called for the shapes of the result
+            return measure.update(start_of(metric, algorithm, moment.params), moment)
+        if isinstance(measure, Total) and measure.start is not None:
+            return _update_total(measure, start_of(metric, algorithm), moment)[1]
+        if isinstance(measure, Total):
+            return jnp.sum(arguments.one_array("measure.per_step(moment)", measure.per_step(moment)))
+        return jax.tree.map(jnp.asarray, arguments.arrays("measure(moment)", measure(moment)))
 
 
 # Device buffers of fixed size for measurements; the host empties them between chunks.

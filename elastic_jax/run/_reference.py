@@ -15,6 +15,7 @@ import numpy as np
 from jax import Array, lax
 
 from elastic_jax import _engine, base
+from elastic_jax._methods import master_weights
 from elastic_jax._methods.start import first_state, init_key
 from elastic_jax.base import Algorithm, Info, Params, PyTree
 from elastic_jax.metrics import Metric, Moment, Running, Total
@@ -65,17 +66,18 @@ def step(
 
     carried = dict(carried)
     values = {}
-    for name, (measure, every) in metrics.items():
-        if isinstance(measure, Running):
-            carried[name] = measure.update(carried[name], moment._replace(is_last=t == last))
-            values[name] = carried[name] if measure.read is None else measure.read(carried[name])
-        elif isinstance(measure, Total) and measure.start is not None:
-            carried[name], added = measure.per_step(carried[name], moment._replace(is_last=t == last))
-            values[name] = jnp.sum(added)
-        elif isinstance(measure, Total):
-            values[name] = jnp.sum(measure.per_step(moment))
-        else:
-            values[name] = _measure_if_due((t % every == 0) | (t == last), measure, moment)
+    with master_weights.of_model(algorithm):
+        for name, (measure, every) in metrics.items():
+            if isinstance(measure, Running):
+                carried[name] = measure.update(carried[name], moment._replace(is_last=t == last))
+                values[name] = carried[name] if measure.read is None else measure.read(carried[name])
+            elif isinstance(measure, Total) and measure.start is not None:
+                carried[name], added = measure.per_step(carried[name], moment._replace(is_last=t == last))
+                values[name] = jnp.sum(added)
+            elif isinstance(measure, Total):
+                values[name] = jnp.sum(measure.per_step(moment))
+            else:
+                values[name] = _measure_if_due((t % every == 0) | (t == last), measure, moment)
     return (new_state, carried), jax.tree.map(jnp.asarray, values), info
 
 

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import jax
 import numpy as np
 
-from elastic_jax import bands, optimizers
+from elastic_jax import bands, optimizers, stacked
 from elastic_jax._core import arguments, descriptions
 from elastic_jax._io import texts
 from elastic_jax._methods import stored
@@ -40,6 +40,7 @@ class Result(NamedTuple):
 
     A run has three kinds of parameters. `params` is the iterate x of the theory,
     `model_params` is the model to evaluate, and `stored_params` is the model to export.
+    All have the dtypes of the start, even where `state` keeps a float32 copy.
 
     With S seeds, `state`, `params` and the values in `history` have a leading seed
     axis.
@@ -92,7 +93,7 @@ class Result(NamedTuple):
         `optimizers.evaluation_params` is applied to them.
         """
         read = optimizers.evaluation_params if self.seed_strategy is None else jax.vmap(optimizers.evaluation_params)
-        return read(stored.model(self.state, self.params), self.state)
+        return stacked.like(read(stored.model(self.state, self.params), self.state), self.params)
 
     @property
     def stored_params(self) -> Params:
@@ -102,7 +103,8 @@ class Result(NamedTuple):
         first worker that is present. In contrast, `params` is x. With error feedback,
         local steps or late messages, x is a virtual iterate that no machine holds.
         """
-        return stored.params(self.state, self.params, axis=int(self.seed_strategy is not None))
+        params = stored.params(self.state, self.params, axis=int(self.seed_strategy is not None))
+        return stacked.like(params, self.params)
 
     def to_frame(self) -> pd.DataFrame:
         """Return the history as a data frame with one number per row.

@@ -139,7 +139,7 @@ def metric(checks: Sequence[Check], every: int = 1) -> Metric:
     would choose other checks.
     """
     labels = [check.label for check in checks if check.measure is not None]
-    live_metric = _metric_for_labels(checks, every, [carry.DISTANCES, carry.SUMS, carry.PLACES, *labels])
+    live_metric = _metric_for_labels(checks, every, [carry.DISTANCES, carry.SUMS, carry.PLACES, carry.TURNS, *labels])
     live_metric.resumed = partial(_resume_metric, checks, every)
     return cast(Metric, live_metric)
 
@@ -155,7 +155,8 @@ def _resume_metric(checks: Sequence[Check], every: int, leaves: Sequence[str], r
         return _metric_for_labels(checks, every, [leaf.partition(".")[0] for leaf in leaves], sum_names)
     if isinstance(recorded, dict) and "checks" in recorded:  # it was stopped before it saved a measurement
         places = [carry.PLACES] if "all_entries" in recorded else []
-        return _metric_for_labels(checks, every, [carry.DISTANCES, carry.SUMS, *places, *recorded["checks"]])
+        turns = [carry.TURNS] if "is_moving" in recorded else []
+        return _metric_for_labels(checks, every, [carry.DISTANCES, carry.SUMS, *places, *turns, *recorded["checks"]])
     return None
 
 
@@ -167,20 +168,25 @@ def _metric_for_labels(
     measures = {label: check.measure for label, check in pairs if label is not None}
     plan = next((check.plan for check in checks if check.plan is not None), None)
     keywords: dict[str, Any] = {"measures": measures} if plan is None else {"measures": measures, "plan": plan}
+    variant = carry.variant_of(measures.values())
     if carry.SUMS in labels:
-        keywords["variant"] = carry.variant_of(measures.values())
+        keywords["variant"] = variant
 
     n = max((check.num_workers for check in checks), default=1)
     start: Any = carry.start
     has_places = carry.PLACES in labels
     if carry.DISTANCES in labels:
         start = partial(carry.start_with_summary, num_workers=n, sum_names=tuple(sum_names), has_places=has_places)
+    has_turns = carry.TURNS in labels and variant is not None and variant.is_sampled
+    if has_turns:
+        start = partial(start, has_turns=True)
     running = Running(partial(start, **keywords), partial(carry.update, **keywords, every=every), carry.read)
 
     described: dict[str, Any] = {"checks": sorted(measures), "every": every}
     if has_places:  # so that a run cannot begin on a sample, and end with an answer for all entries
-        variant = carry.variant_of(measures.values())
         described["all_entries"] = variant is None or not variant.is_sampled
+    if has_turns:
+        described["is_moving"] = True
     live_metric = descriptions.remember(metrics.metric(running, every), "live.metric", described)
     live_metric.begun = plan and partial(carry.begun, plan=plan)
     return live_metric

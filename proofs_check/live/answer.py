@@ -115,6 +115,8 @@ class Answer:
         self.num_unskipped = np.diff(self.steps, prepend=-1)[None]  # [seeds or 1, measurements]
         if sums.UNSKIPPED in self.sums and not variant.step_size and skips.can_skip(variant.state):
             self.num_unskipped = np.rint(self.sums[sums.UNSKIPPED]).astype(int)
+        turns = self.values.get(carried.TURNS)
+        self.num_turns = None if turns is None else int(np.atleast_2d(turns)[:, -1].min())
         self.largest_grads = np.sqrt(np.atleast_2d(self.values["largest_grad"]).max(axis=0))
 
         curvature_steps, curvatures = measured.history.get(CURVATURE, (np.zeros(0), np.zeros(0)))
@@ -197,7 +199,8 @@ class Answer:
         elif not self.counts["holds"]:
             yield "Nothing was checked."
         else:
-            is_partial = self._why_unchecked() or self._has_skipped_steps()
+            has_unseen = coverage.num_unseen(self.variant, self.num_turns or 1)
+            is_partial = self._why_unchecked() or self._has_skipped_steps() or has_unseen
             yield "Yes, as far as checked." if is_partial else f"Yes, all {self.measured.num_steps} steps."
 
         tallies = [
@@ -243,7 +246,7 @@ class Answer:
         """Yield what was taken on trust, misspelt, or not declared."""
         has_shifts = self.sums["num_shifts"].any() if "num_shifts" in self.sums else True
         yield trusted.describe(self.variant, self.verdicts, has_unchecked_shift=bool(has_shifts))
-        yield from coverage.describe_sample(self.variant)
+        yield from coverage.describe_sample(self.variant, self.num_turns)
         if not (self.has_diverged or self.counts["violated"] or self.counts["undecided"]):
             yield from coverage.describe_hidden(self.variant, self.measured.params, self.verdicts)
         yield from self.limits

@@ -15,16 +15,16 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array
 
-from elastic_jax import stacked
+from elastic_jax import base, stacked
 from elastic_jax._core import pytrees, skips
 from elastic_jax._methods import stored, view_gaps
-from elastic_jax._methods.roles import ByRole
+from elastic_jax._methods.roles import ByRole, marked
 from elastic_jax.base import PyTree
 from elastic_jax.metrics import Moment
 from elastic_jax.routes._following import open_accounts
 from elastic_jax.routes._route import squared_lengths
 from proofs_check import cases
-from proofs_check.live import entries, gradients, graphs, lockstep, places, rounding, routed, sums, tables
+from proofs_check.live import entries, gradients, graphs, lockstep, optimizers, places, rounding, routed, sums, tables
 from proofs_check.live.entry_mixing import Model
 from proofs_check.live.ledger import Plan, TableLedger
 from proofs_check.live.rounding import Step, StepComparison
@@ -102,7 +102,8 @@ def needs_key(measure: Any) -> bool:
     Such a check is left out for a `Moment` without a key. So are the checks for which
     `needs_route` is true.
     """
-    return _function_of(measure) in (routed.follows_equations, gradients.are_at_views, graphs.match_matrices)
+    retraced = gradients.are_at_views, optimizers.carries_states
+    return _function_of(measure) in (routed.follows_equations, graphs.match_matrices, *retraced)
 
 
 def _function_of(measure: Any) -> Any:
@@ -204,7 +205,12 @@ ACCOUNTS = "accounts"
 PLACES = "places"
 """Key of the place of each check's first violation, in the order of the sorted labels.
 
-Runs of version 0.5 and the states of `checked` do not have it.
+Runs of version 0.5 do not have it.
+"""
+TURNS = "turns"
+"""Key of the number of steps in which the sample of a large model has moved; see `entries`.
+
+In runs that do not have it, the sample is fixed.
 """
 
 
@@ -216,6 +222,7 @@ def start_with_summary(
     variant: Variant | None = None,
     sum_names: Iterable[str] = sums.NAMES,
     has_places: bool = False,
+    has_turns: bool = False,
 ) -> dict[str, PyTree]:
     """Return the result of `start`, extended by `DISTANCES` and `RESOLUTIONS`.
 
@@ -227,6 +234,8 @@ def start_with_summary(
     }
     if has_places:
         carried[PLACES] = jnp.full(len(measures), places.NOWHERE, jnp.int32)
+    if has_turns:
+        carried[TURNS] = jnp.zeros((), jnp.int32)
     if variant is not None:
         carried[SUMS] = {name: jnp.zeros(()) for name in sum_names}
         if any(map(needs_route, measures.values())):
@@ -317,9 +326,9 @@ def _check_step(
     carried = _start_window(carried, t, every)
     checked = variant_of(measures.values())
     num_workers = checked.algorithm.num_workers if checked else 1
-    blocks, model = layout_of(
-        moment.params, moment.state, num_workers, is_sampled=checked is not None and checked.is_sampled
-    )
+    is_sampled = checked is not None and checked.is_sampled
+    turn = carried.get(TURNS, 0)
+    blocks, model = layout_of(moment.params, moment.state, num_workers, is_sampled=is_sampled, turn=turn)
 
     def check_step() -> dict[str, PyTree]:
         accumulated = carried["largest_grad"], carried["drift"]
@@ -331,6 +340,8 @@ def _check_step(
         is_entrywise = checked is not None and not gradients.mixes_entries(moment, checked.algorithm, model)
         has_own_checks = any(measure and not isinstance(measure, Measure) for measure in measures.values())
         bounds_drift = checked is None or has_own_checks or view_gaps.UNDELIVERED in checked.reasons
+        if checked is not None and TURNS in carried:  # entries drift while they are not in the sample
+            bounds_drift |= bool(checked.invariants.first("same_mean") or marked(checked.state, base.Learnt))
         step = rounding.measure_step(
             moment, *accumulated, None, (), fields, blocks, is_entrywise=is_entrywise, bounds_drift=bounds_drift
         )
@@ -340,11 +351,11 @@ def _check_step(
 
 
 def layout_of(
-    params: PyTree, state: PyTree, num_workers: int, *, is_sampled: bool
+    params: PyTree, state: PyTree, num_workers: int, *, is_sampled: bool, turn: Any = 0
 ) -> tuple[Sequence[entries.Block], Model]:
     """Return the arguments of `lockstep.evaluate` for the parameters of this state."""
     leaves = jax.tree.leaves(params)
-    blocks = entries.blocks_of(leaves, is_sampled=is_sampled, is_split=entries.is_split(params, state))
+    blocks = entries.blocks_of(leaves, is_sampled=is_sampled, is_split=entries.is_split(params, state), turn=turn)
     return blocks, Model(leaves, num_workers)
 
 
@@ -359,6 +370,8 @@ def _record_step(
     """Make the comparisons of a step, and return the records after it."""
     moment = step.moment
     new = {**carried, "largest_grad": step.largest_grad, "drift": step.drift}
+    if TURNS in carried:
+        new[TURNS] = carried[TURNS] + 1
 
     has_flow = ACCOUNTS in carried and moment.key is not None
     if variant is not None and has_flow:

@@ -43,6 +43,7 @@ MOST_DATA = 2**16
 
 The limit keeps f and ∇f cheap enough to compute in every step.
 """
+_STATES = "states are kept, averaged or reset"
 
 
 def chosen(
@@ -65,7 +66,7 @@ def for_laws(algorithm: Algorithm, params: Params) -> tuple[Check, ...]:
     """
     variant = Variant(algorithm, params)
     checks = _checks_of(variant, None)
-    states = next((check for check in checks if check.id == "optimizers" and check.measure), None)
+    states = next((check for check in checks if check.what == _STATES and check.measure), None)
     is_lossy = fraction_lost(variant.invariants.lossy_compressor(), params)[0] > 0
     if states is None or is_lossy or algorithm.update_rule is not None:
         return checks
@@ -77,7 +78,7 @@ def _checks_of(variant: Variant, problem: Problem | None) -> tuple[Check, ...]:
     view_check = _with_roles(views.check(variant), variant, variant.views)
     plan = _plan_large_tables(variant, problem) if view_check.measure is not None else None
     checks = [
-        Check("finite", "x and the views are finite", steps.is_finite),
+        Check("finite", "x, the views and the state are finite", partial(steps.is_finite, fields=_memories(variant))),
         *_limit_checks(variant),
         *_declared_checks(variant, "budget"),
         _gradient_check(variant),
@@ -88,7 +89,7 @@ def _checks_of(variant: Variant, problem: Problem | None) -> tuple[Check, ...]:
         *_declared_checks(variant, "mean_of_tables"),
         _skip_if(variant.no_route, "route", "updates reach the views as declared", routed.follows_route),
         *_equation_checks(variant),
-        *_declared_checks(variant, "optimizer_states"),
+        *_declared_checks(variant, "optimizer_states", "carried_states"),
         *_bound_checks(variant),
         _descent_check(problem),
         *(Check(id, "not checked during a run", reason=reason) for id, reason in NEVER.items()),
@@ -103,6 +104,11 @@ def _checks_of(variant: Variant, problem: Problem | None) -> tuple[Check, ...]:
         return check._replace(measure=measure, plan=plan, num_workers=variant.algorithm.num_workers)
 
     return tuple(map(complete, checks))
+
+
+def _memories(variant: Variant) -> list[str]:
+    """Return the annotated fields in which a NaN could stay without reaching x."""
+    return roles.marked(variant.state, base.Unsent, base.Corrected, base.Learnt, base.Served, base.NotInViews)
 
 
 def _with_roles(check: Check, variant: Variant, invariant: Invariant | None, more: Mapping[str, None] = {}) -> Check:
@@ -274,13 +280,17 @@ def _check_of(variant: Variant, invariant: Invariant) -> Check | None:
         if roles.has_arrays(variant.state, invariant.fields["second_moments"]):
             reason = "with second moments, a dual moves only part of the way to the negative gradient"
         return _skip_if(reason, "AD:I1", "π' = -g", steps.has_learnt)
+    if invariant.kind == "carried_states":
+        field, name = str(invariant.fields["opt_states"]), invariant.arguments["optimizer"]
+        compare = partial(optimizers.carries_states, algorithm=variant.algorithm, field=field, argument=name)
+        return Check("optimizers", f"each step continues the state of `{name}`", compare)
     if invariant.kind == "optimizer_states":
         declared = variant.invariants
         is_shared = declared.warmup_steps or declared.argument(declared.first("rounds"), "group_size", 1) > 1
         reason = "workers average their gradients before their optimisers" if is_shared else ""
         if "optimizer" not in variant.declared:
             reason = "the variant does not bind an argument `optimizer`"
-        return _skip_if(reason, "optimizers", "states are kept, averaged or reset", optimizers.has_declared_states)
+        return _skip_if(reason, "optimizers", _STATES, optimizers.has_declared_states)
 
     part = argument("limit" if invariant.kind == "budget" else "compressor")
     if part is None:

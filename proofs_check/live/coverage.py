@@ -17,18 +17,36 @@ NOTABLE = 0.1
 """The answer mentions large weights if rounding hides this share of an update in one."""
 
 
-def describe_sample(variant: Variant) -> Iterator[str]:
-    """Yield a paragraph on the sample, if the checks compared one."""
+def num_unseen(variant: Variant, num_turns: int) -> int:
+    """Return how many entries were never compared while the sample took so many places."""
+    return sum(
+        leaf.size - entries.num_covered(leaf.shape, stride, num_turns)
+        for leaf, stride in zip(jax.tree.leaves(variant.params), _strides(variant), strict=True)
+    )
+
+
+def describe_sample(variant: Variant, num_turns: int | None) -> Iterator[str]:
+    """Yield a paragraph on the sample, if the checks compared one. `num_turns` is None if it is fixed."""
     if not variant.is_sampled:
         return
-    blocks = entries.blocks_of(jax.tree.leaves(variant.params), is_sampled=True)
-    num_sampled = sum(stride > 1 for block in blocks for stride in block.strides)
+    total = stacked.num_elements(variant.params)
+    sample = f"A step compares a sample of {total - num_unseen(variant, 1):,} of the {total:,} entries."
+    if num_turns is None:
+        reach = "It is fixed, since an earlier version began this run."
+    elif unseen := num_unseen(variant, num_turns):
+        reach = (
+            f"It moves, and has reached {total - unseen:,} so far; all of them take {max(_strides(variant)):,} steps."
+        )
+    else:
+        reach = f"It moves, and reaches every entry in {max(_strides(variant)):,} steps."
     yield (
-        f"Entries were compared on a fixed sample, {sum(block.size for block in blocks):,} of "
-        f"{stacked.num_elements(variant.params):,}: up to {entries.SAMPLE_SIZE:,} of each of the {num_sampled} large "
-        "leaves, and all of any other. Finiteness, distances and bounds cover the whole model. To compare all entries, "
-        "pass --all-entries or `all_entries=True`."
+        f"{sample} {reach} Finiteness, distances and bounds cover the whole model. To compare all entries in every "
+        "step, pass --all-entries or `all_entries=True`."
     )
+
+
+def _strides(variant: Variant) -> list[int]:
+    return [entries.stride_of(leaf.shape, is_sampled=variant.is_sampled) for leaf in jax.tree.leaves(variant.params)]
 
 
 def describe_hidden(variant: Variant, params: Params, verdicts: Sequence[Verdict]) -> Iterator[str]:
@@ -41,9 +59,8 @@ def describe_hidden(variant: Variant, params: Params, verdicts: Sequence[Verdict
     resolution = next((check.resolution for check in moves), None)
     if not resolution:
         return
-    strides = [entries.stride_of(leaf.shape, is_sampled=variant.is_sampled) for leaf in jax.tree.leaves(variant.params)]
     leaves = [_magnitudes(leaf) for leaf in jax.tree.leaves(params)]
-    samples = [leaf[::stride] for leaf, stride in zip(leaves, strides, strict=True)]
+    samples = [leaf[::stride] for leaf, stride in zip(leaves, _strides(variant), strict=True)]
     usual = sum(each.sum(dtype=float) for each in samples) / max(1, sum(each.size for each in samples)) / HIDDEN_SHARE
 
     maxima = [float(leaf.max(initial=0)) for leaf in leaves]

@@ -7,8 +7,9 @@ own shape. If entries may be split over devices, so is every leaf, since packing
 gather them.
 
 To compare all entries, a step must keep both its old and its new state. A large model
-is therefore compared on a fixed sample of each large leaf: every s-th entry, where s is
-coprime to the leaf's size. The samples are packed like small leaves.
+is therefore compared on a sample of each large leaf: every s-th entry, where s is coprime
+to the leaf's size. The sample moves on by one entry in each step, so that s steps cover
+the leaf. The samples are packed like small leaves.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ import itertools
 import math
 from collections import defaultdict
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
@@ -63,6 +64,12 @@ def num_compared(shape: Shape, stride: int) -> int:
     return -(-math.prod(shape) // stride)
 
 
+def num_covered(shape: Shape, stride: int, num_turns: int) -> int:
+    """Return how many entries of a leaf have been compared after so many turns of its sample."""
+    size = math.prod(shape)
+    return min(size, size // stride * num_turns + min(num_turns, size % stride))
+
+
 def num_chunks(shape: Shape, stride: int) -> int:
     """Return how many chunks a leaf takes in a packed block."""
     return -(-num_compared(shape, stride) // CHUNK)
@@ -84,6 +91,8 @@ class Block:
     is_packed: bool
     is_split: bool
     """True if the entries of a leaf may be split over devices."""
+    turn: Any = field(default=0, compare=False)
+    """int32[]. How often the samples have moved."""
 
     @property
     def axes(self) -> Shape:
@@ -124,7 +133,7 @@ class Block:
     def gather(self, leaves: Sequence[Array]) -> Array:
         """Return the block of a tree's leaves, which may have equal leading axes."""
         own = [leaves[index] for index in self.indices]
-        return pack_entries(self.shapes, self.strides, self.is_split, *own) if self.is_packed else own[0]
+        return pack_entries(self.shapes, self.strides, self.is_split, self.turn, *own) if self.is_packed else own[0]
 
     def without_padding(self, block: Array) -> Array:
         """Return a block with zeros in its padding."""
@@ -144,7 +153,9 @@ class Block:
         return largest[self.leaf_of_chunk, None]
 
 
-def blocks_of(leaves: Sequence[Any], *, is_sampled: bool = False, is_split: bool = False) -> tuple[Block, ...]:
+def blocks_of(
+    leaves: Sequence[Any], *, is_sampled: bool = False, is_split: bool = False, turn: Any = 0
+) -> tuple[Block, ...]:
     """Divide the leaves of the parameters among blocks. Empty leaves are left out."""
     strides = [stride_of(leaf.shape, is_sampled=is_sampled) for leaf in leaves]
     packed = defaultdict(list)
@@ -159,7 +170,7 @@ def blocks_of(leaves: Sequence[Any], *, is_sampled: bool = False, is_split: bool
     def block(indices: list[int]) -> Block:
         shapes = tuple(tuple(leaves[index].shape) for index in indices)
         is_packed = len(indices) > 1 or strides[indices[0]] > 1
-        return Block(tuple(indices), shapes, tuple(strides[index] for index in indices), is_packed, is_split)
+        return Block(tuple(indices), shapes, tuple(strides[index] for index in indices), is_packed, is_split, turn)
 
     return tuple(map(block, groups))
 
@@ -183,7 +194,9 @@ def is_split(params: PyTree, state: PyTree = ()) -> bool:
 
 
 @partial(jax.jit, static_argnums=(0, 1, 2))
-def pack_entries(shapes: tuple[Shape, ...], strides: tuple[int, ...], is_split: bool, *leaves: Array) -> Array:
+def pack_entries(
+    shapes: tuple[Shape, ...], strides: tuple[int, ...], is_split: bool, turn: Any, *leaves: Array
+) -> Array:
     """Pack the compared entries of leaves [..., *shape] into [..., chunks, `CHUNK`].
 
     `lockstep` finds the calls of this function by its name.
@@ -193,14 +206,23 @@ def pack_entries(shapes: tuple[Shape, ...], strides: tuple[int, ...], is_split: 
     for leaf, shape, stride in zip(leaves, shapes, strides, strict=True):
         size = math.prod(shape)
         if is_split:  # flattening would gather a split leaf
-            piece = leaf[(..., *np.unravel_index(np.arange(0, size, stride), shape))]
+            piece = leaf[(..., *jnp.unravel_index(_sample(size, stride, turn), shape))]
+        elif stride > 1:
+            piece = leaf.reshape(*leading, size).at[..., _sample(size, stride, turn)].get(mode="promise_in_bounds")
         else:
-            piece = lax.slice_in_dim(leaf.reshape(*leading, size), 0, size, stride, len(leading))
+            piece = leaf.reshape(*leading, size)
         pieces.append(piece)
         if padding := -piece.shape[-1] % CHUNK:
             pieces.append(jnp.zeros((*leading, padding), leaf.dtype))
     packed = jnp.concatenate(pieces, axis=-1)
     return packed.reshape(*leading, packed.shape[-1] // CHUNK, CHUNK)
+
+
+def _sample(size: int, stride: int, turn: Any) -> Array:
+    """Return the indices of a leaf's sample in this turn."""
+    # each pass starts one further, so that an entry does not always meet the same step of a round
+    first = jnp.int32(turn % stride + turn // stride) % stride
+    return jnp.minimum(first + jnp.arange(0, size, stride, dtype=jnp.int32), size - 1)
 
 
 def zero_padding(block: Array, shapes: Sequence[Shape], strides: Sequence[int]) -> Array:

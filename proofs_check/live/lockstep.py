@@ -160,7 +160,7 @@ class _Evaluator:
             if value.array is not None:
                 pending.pop()
             elif block := self._packed_block(value):
-                packed = self._pack(value.operands, block.shapes, block.strides, block.is_split, MAX_DEPTH)
+                packed = self._pack(value.operands[1:], block.shapes, block.strides, block.is_split, MAX_DEPTH)
                 value.array = self._with_zero_padding(block, packed)
             elif (_is_call(value, squared_lengths) or _is_call(value, squared_length)) and self._has_whole_trees(value):
                 value.array = self._sum_of_squares(value)
@@ -186,7 +186,7 @@ class _Evaluator:
         if not _is_call(value, entries.pack_entries):
             return None
         num_leading = value.aval.ndim - 2
-        shapes = tuple(atom.aval.shape[num_leading:] for atom in value.equation.invars)
+        shapes = tuple(atom.aval.shape[num_leading:] for atom in value.equation.invars[1:])
         found = (block for block in self.blocks if block.is_packed and block.shapes == shapes)
         return next((block for block in found if len(block.leaf_of_chunk) == value.aval.shape[-2]), None)
 
@@ -280,7 +280,7 @@ class _Evaluator:
                 parts.append(rule.apply((*leading, sum(counts[index] for index in indices), CHUNK), *operands))
             else:
                 arrays = (_expand(self.whole(values[index]), leading + shapes[index]) for index in indices)
-                parts.append(entries.pack_entries(*leaves, *arrays))
+                parts.append(entries.pack_entries(*leaves, self.blocks[0].turn, *arrays))
             if is_zero:
                 self.zero_padded[id(parts[-1])] = parts[-1]
 

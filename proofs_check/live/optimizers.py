@@ -4,11 +4,17 @@ A route cannot detect a fault in these states, because it takes the updates as g
 `invariants.optimizer_states` says which arguments and fields the check reads.
 """
 
+from typing import Any
+
 import jax
 import jax.numpy as jnp
+import optax
+from jax import lax
 
 from elastic_jax import base, mixings, stacked
 from elastic_jax._core import arrays, opt_states
+from elastic_jax._core.tracing import replaced_oracle
+from elastic_jax._engine import jaxprs
 from elastic_jax.base import PyTree
 from elastic_jax.routes._averaging import shares_among
 from elastic_jax.routes._following import move_of
@@ -41,6 +47,39 @@ def has_declared_states(step: Step) -> StepComparison:
         step=step,
         workers=info.workers,
     )
+
+
+def carries_states(step: Step, *, algorithm: base.Algorithm, field: str, argument: str) -> StepComparison:
+    """Check that a step gives its optimiser the state in `field`, and stores the one that it gets back.
+
+    The step is traced with a mock optimiser, so this holds for all steps, whatever the
+    optimiser gets as its gradient. Nothing is compared if the step does not bind `argument`.
+    """
+    algorithm = step.algorithm or algorithm  # in a sweep, that of the point
+    if argument not in getattr(algorithm.step, "keywords", {}):
+        return rounding.holds(jnp.array(True))._replace(is_measured=jnp.array(False))
+    state = step.state.whole_state
+    init = base.hyper_parameters(algorithm)[argument].init
+
+    def trace(mark: jax.Array, old: PyTree, key: jax.Array, state: PyTree, data: PyTree) -> PyTree:
+        def update(grads: PyTree, opt_state: PyTree, *_: Any, **__: Any) -> tuple[PyTree, PyTree]:
+            numbers = [leaf for leaf in jax.tree.leaves(opt_state) if not arrays.has_key_dtype(leaf)]
+            read = sum(jnp.sum(leaf.astype(jnp.float32)) for leaf in numbers)
+            marked = jax.tree.map(lambda leaf: lax.select(mark, leaf, leaf), opt_state)
+            return jax.tree.map(lambda leaf: jnp.full_like(leaf, read), grads), marked
+
+        mock = {argument: optax.GradientTransformationExtraArgs(init, update)}
+        with replaced_oracle(lambda _keys, views, _data, workers: (jnp.ones(workers.shape, jnp.float32), views)):
+            new_state = algorithm.step(key, state._replace(**{field: old}), data, **mock)[0]
+        return getattr(new_state, field), new_state._replace(**{field: ()})
+
+    old = getattr(state, field)
+    program = jax.make_jaxpr(trace)(jnp.array(True), old, step.key, state, step.data)
+    num_own = len(jax.tree.leaves(old))
+    are_own = [index < num_own for index in range(len(program.out_avals))]
+    is_stored = jaxprs.needed_arguments(program, are_own)[0]
+    is_read = any(jaxprs.needed_arguments(program, [not is_own for is_own in are_own])[1 : 1 + num_own])
+    return rounding.holds(jnp.array(is_stored and is_read))
 
 
 def has_optimizer_updates(step: Step) -> StepComparison:

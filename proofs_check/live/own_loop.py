@@ -10,7 +10,6 @@ When all rows are full, the window width w doubles.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -19,12 +18,9 @@ from typing import Any, cast
 import jax
 import jax.numpy as jnp
 import numpy as np
-import optax
 from jax import Array
 
-from elastic_jax import base, stacked
 from elastic_jax._core import arguments, arrays, opt_states, pytrees
-from elastic_jax._methods.idle_training import MAX_UNMOVED_FRACTION
 from elastic_jax.base import Algorithm, PyTree
 from elastic_jax.own_loop import Transformation, _observing
 from elastic_jax.routes._route import squared_length, squared_lengths
@@ -34,7 +30,6 @@ from proofs_check.live import carried, entries, lockstep, magnitudes, summary
 from proofs_check.live.answer import MeasuredRun
 
 NUM_WINDOWS = 128
-_TEMPLATES = "elastic_jax.laws.examples."
 UNSEEN = (
     "Your loop computes the gradients, so the checks cannot see where: each must be taken at its row of the "
     "parameters, on a batch of its worker."
@@ -83,8 +78,7 @@ class Checked(Transformation):
         all_entries = cast(_Observer, observer).all_entries
         checks = _checks(self.algorithm, params, all_entries)
         measured = MeasuredRun(state, params, {live.NAME: (steps, values)}, num_steps)
-        update_sq = float(values[carried.SUMS]["update_sq"].sum()) / num_steps
-        limits = [UNSEEN, *_describe_outer_skips(opt_state), *_describe_rounding(self.algorithm, params, update_sq)]
+        limits = [UNSEEN, *_describe_outer_skips(opt_state)]
         if any(check.plan for check in checks):
             limits.append("Idle rows of large tables are checked in turn, so recent damage to one may not show yet.")
         verdicts = live.verdicts(checks, values)
@@ -99,53 +93,9 @@ def _describe_outer_skips(opt_state: PyTree) -> Iterator[str]:
         yield f"`apply_if_finite` around tx skipped {num_skipped} further {steps}, which the method never saw."
 
 
-def _describe_rounding(algorithm: Algorithm, params: PyTree, update_sq: float) -> Iterator[str]:
-    """Yield a warning if most half-precision entries are too large for their updates.
-
-    The state does not keep the initial parameters, so entries are compared with a
-    typical update instead: the root mean square of all trained entries' updates.
-
-    Args:
-        algorithm: the algorithm of the loop.
-        params: [...], the current x.
-        update_sq: the mean of ‖u‖² over workers and steps.
-    """
-    leaves = jax.tree.leaves(params)
-    optimizer = base.hyper_parameters(algorithm).get("optimizer")
-    if isinstance(optimizer, optax.GradientTransformation):
-        are_frozen = opt_states.find_fixed_leaves(optimizer, params).updates
-        leaves = [leaf for leaf, is_frozen in zip(leaves, are_frozen, strict=True) if not is_frozen]
-    narrow = [leaf for leaf in leaves if leaf.dtype.itemsize < 4 and leaf.size]
-    if not narrow or not 0 < update_sq < math.inf:
-        return
-
-    update = math.sqrt(update_sq / stacked.num_elements(leaves))
-    unmoved = float(_count_unmoved(narrow, update)) / stacked.num_elements(narrow)
-    if unmoved > MAX_UNMOVED_FRACTION:
-        yield (
-            f"Updates round away: a typical one, {update:.2g}, leaves {unmoved:.0%} of the {narrow[0].dtype} entries "
-            "unchanged. Keep the parameters in float32."
-        )
-
-
-@jax.jit
-def _count_unmoved(leaves: list[Array], update: float) -> Array:
-    """Return how many entries round back to themselves if they grow by `update`."""
-
-    def count(leaf: Array) -> Array:
-        limits = jnp.finfo(leaf.dtype)
-        size = jnp.abs(leaf).astype(jnp.float32)
-        return jnp.sum(jax.lax.reduce_precision(size + update, limits.nexp, limits.nmant) == size, dtype=jnp.float32)
-
-    return jnp.stack([count(leaf) for leaf in leaves]).sum()
-
-
 def _checks(algorithm: Algorithm, params: PyTree, all_entries: bool) -> list[live.Check]:
-    skipped = {"gradients": "your loop computes them"}
-    if (algorithm.variant or "").startswith(_TEMPLATES):  # flax and orbax could not restore a state with another record
-        skipped["optimizers"] = "saved states of 0.5.0 do not have its record; a copy from `elastic-jax new` is checked"
     return [
-        live.Check(check.id, check.what, reason=skipped[check.id]) if check.id in skipped else check
+        live.Check(check.id, check.what, reason="your loop computes them") if check.id == "gradients" else check
         for check in live.checks(algorithm, pytrees.shapes(params), all_entries=all_entries)
     ]
 
@@ -157,7 +107,6 @@ class _Observer:
 
     def start(self, state: PyTree) -> PyTree:
         records = init_metric_carry(self._metric(state), self.algorithm, state)
-        del records[carried.PLACES]  # flax and orbax could not restore a state of 0.5.0
         rows = jax.tree.map(lambda leaf: jnp.repeat(leaf[None], NUM_WINDOWS + 1, axis=0), _of_step(records))
         return {"records": records, "windows": rows}
 
@@ -174,11 +123,12 @@ class _Observer:
         }
         return {"records": records, "windows": windows}
 
-    def read_ahead(self, state: PyTree, views: PyTree) -> Array | None:
+    def read_ahead(self, observed: PyTree, state: PyTree, views: PyTree) -> Array | None:
         params = self.algorithm.global_params(state)
         if self.all_entries or not entries.is_sampled(params):
             return None
-        blocks, model = carried.layout_of(params, state, self.algorithm.num_workers, is_sampled=True)
+        turn = observed["records"].get(carried.TURNS, 0)
+        blocks, model = carried.layout_of(params, state, self.algorithm.num_workers, is_sampled=True, turn=turn)
         is_read: Array = lockstep.evaluate(partial(_read_state, blocks, state, params, views), blocks, model)
         return is_read
 

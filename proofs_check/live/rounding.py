@@ -370,6 +370,16 @@ def _locate(
     return StepComparison(ratio, jnp.ones((), bool), {PLACE: place})
 
 
+def has_finite_rows(step: Step, field: PyTree) -> StepComparison:
+    """Check all entries of a field's trees that are like the parameters, with any leading axes."""
+    sums = [
+        jnp.sum(magnitudes.zero_sums(block, leaves)[0])
+        for (leaves,) in _split_subtrees(step, field)[0]
+        for block in entries_of(step).blocks
+    ]
+    return holds(jnp.asarray(sum(sums) == 0))
+
+
 def are_finite(step: Step, tree: PyTree, workers: Any = ()) -> StepComparison:
     """Check that all entries of a tree like the parameters are finite, without sampling.
 

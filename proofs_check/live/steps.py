@@ -5,6 +5,7 @@ x_t - v_t^i are in the module `views`. The fields of the state are read by the r
 that an invariant gives them; see `elastic_jax.invariants`.
 """
 
+from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
@@ -14,6 +15,8 @@ import numpy as np
 from jax import Array
 
 from elastic_jax import stacked
+from elastic_jax._core import precision
+from elastic_jax._methods import stored
 from elastic_jax.base import Params, PyTree
 from elastic_jax.deadlines import Deadline
 from elastic_jax.metrics import Measure
@@ -26,10 +29,17 @@ NEAR = 1e-5
 """Tolerance for sums of weights. It covers the rounding of n · (1/n) in any dtype."""
 
 
-def is_finite(step: Step) -> StepComparison:
-    """Check that x_t, x_{t+1} and the views in used slots are finite."""
+def is_finite(step: Step, *, fields: Sequence[str] = ()) -> StepComparison:
+    """Check that x_t, x_{t+1}, the views in used slots and these fields of the new state are finite.
+
+    Large tables are left out: a row reaches x or a view when it is next read.
+    """
+    state = stored.unwrap_sweep_state(step.new_state)
+    large = frozenset() if step.audit is None else step.audit.plan.fields
+    of_state = (rounding.has_finite_rows(step, getattr(state, name)) for name in fields if name not in large)
     of_views = rounding.are_finite(step, step.info.views, step.info.workers)
-    return rounding.worst(of_views, *(rounding.are_finite(step, params) for params in (step.params, step.new_params)))
+    of_params = (rounding.are_finite(step, params) for params in (step.params, step.new_params))
+    return rounding.worst(of_views, *of_params, *of_state)
 
 
 def has_weights(
@@ -342,7 +352,8 @@ def descends(step: Step, *, objective: Measure, smoothness: float) -> StepCompar
     """
 
     def f(params: Params) -> Array:
-        return jnp.asarray(objective(step.moment._replace(params=params)))
+        with precision.model(None):  # the lemma is about x, and not about its rounded copy
+            return jnp.asarray(objective(step.moment._replace(params=params)))
 
     moved = stacked.subtract(step.new_params, step.params)
     with jax.default_matmul_precision("highest"):  # by default accelerators round the factors of products

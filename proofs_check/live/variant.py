@@ -13,7 +13,8 @@ import jax
 import numpy as np
 
 from elastic_jax import base, compressors, invariants, stacked
-from elastic_jax._methods import declarations, roles, view_gaps
+from elastic_jax._core import precision
+from elastic_jax._methods import declarations, master_weights, roles, view_gaps
 from elastic_jax._methods.declared_invariants import DeclaredInvariants
 from elastic_jax._methods.membership import Membership
 from elastic_jax.base import Algorithm, Constants, Params
@@ -43,6 +44,8 @@ class Variant:
 
         With `all_entries`, even a large model is compared in full.
         """
+        if master_weights.are_needed(algorithm, params):
+            algorithm, params = master_weights.kept(algorithm, params), precision.widened(params)
         self.is_sampled = not all_entries and entries.is_sampled(params)
         self.algorithm = algorithm
         self.params = params

@@ -4,14 +4,11 @@ import json
 import lzma
 from pathlib import Path
 
-import jax
-import optax
 import pytest
 import stored_checks
-from stored_checks import ADDED_SINCE, NEWER_IN_TEMPLATES, TEMPLATES
+from stored_checks import ADDED_SINCE
 
-import elastic_jax as ej
-import proofs_check
+from elastic_jax._migrations.loops import RENAMED
 
 FOLDER = Path(__file__).parents[1] / "stored"
 STORED = {
@@ -36,18 +33,8 @@ def test_a_variant_declares_the_checks_that_it_had(name):
         found = stored_checks.describe(cases[label])
         for commit, release in releases.items():
             if stored := release.get(label):
-                newer = ADDED_SINCE[commit] | (
-                    NEWER_IN_TEMPLATES if name in TEMPLATES and commit != "eecf642" else set()
-                )
+                newer = ADDED_SINCE[commit] - {check[0] for check in stored["checks"]}
                 older = [check for check in found["checks"] if check[0] not in newer]
-                assert older == stored["checks"], (commit, label)
+                renamed = [[id, RENAMED.get(old, old), reason] for id, old, reason in stored["checks"]]
+                assert older == renamed, (commit, label)
                 assert found["tables"] == stored["tables"], (commit, label)
-
-
-@pytest.mark.ci
-@pytest.mark.parametrize("name", TEMPLATES)
-def test_a_checked_loop_of_a_template_keeps_its_records(name):
-    tx = proofs_check.checked(ej.as_optax(MODULES[name].build, num_workers=4, optimizer=optax.adam(0.1)))
-    records = jax.eval_shape(tx.init, tx.replicate(stored_checks.PARAMS)).observed["records"]
-    stored = STORED["381392c"][name][f"{name}(optimizer=adam)"]["checks"]
-    assert records["resolutions"].keys() == {label for id, label, reason in stored if not reason and id != "gradients"}

@@ -48,7 +48,7 @@ import jax.numpy as jnp
 import optax
 from jax import Array, lax
 
-from elastic_jax import base, clocks, links, schedules, stacked
+from elastic_jax import base, clocks, invariants, links, schedules, stacked
 from elastic_jax._core import arguments
 from elastic_jax._methods import arrivals, bounds
 from elastic_jax.algorithms.asynchronous import _routes
@@ -334,7 +334,7 @@ def build(
 SGD_LIMIT: Mapping[str, Any] = {"num_workers": 1}
 
 ROUTE = _routes.buffered_server.on("snapshots", "read_steps", "jobs", "num_come", "num_awaited")
-INVARIANTS = ()
+INVARIANTS = (invariants.carried_states("opt_state"),)
 
 LIGHTER_BY = ("growth",)
 """Buffered gradients have weight 0, and the last gradient of an update has weight 1/K."""

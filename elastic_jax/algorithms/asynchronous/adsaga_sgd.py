@@ -287,7 +287,7 @@ def build(
 SGD_LIMIT: Mapping[str, Any] = {"num_workers": 1}
 
 ROUTE = routes.server.on("snapshots", "read_steps", "jobs")
-INVARIANTS = (invariants.mean_of_tables("mean_grad", "tables"),)
+INVARIANTS = (invariants.mean_of_tables("mean_grad", "tables"), invariants.carried_states("opt_state"))
 
 
 def _replace_entry(tables: PyTree, index: Array, grad: PyTree, is_valid: Array) -> tuple[PyTree, PyTree, PyTree]:

@@ -30,7 +30,7 @@ import jax.numpy as jnp
 import optax
 from jax import Array
 
-from elastic_jax import base, compensations, delays as delay_models, routes, stacked
+from elastic_jax import base, compensations, delays as delay_models, invariants, routes, stacked
 from elastic_jax._core import arguments
 from elastic_jax._methods import bounds, worker_optimizers
 from elastic_jax.base import Algorithm, Constants, Info, Late, Oracle, Params, PyTree, Stacked, StepSize
@@ -209,4 +209,4 @@ def build(
 SGD_LIMIT: Mapping[str, Any] = {"delays": delay_models.constant(0)}
 
 ROUTE = routes.delayed
-INVARIANTS = ()
+INVARIANTS = (invariants.carried_states("opt_states"),)

@@ -330,7 +330,11 @@ def build(
 SGD_LIMIT: Mapping[str, Any] = {"num_workers": 1}
 
 ROUTE = routes.scheduled.on("schedule_state")
-INVARIANTS = (invariants.rounds("local_steps"), _routes.server_step.on("params", "outer_opt_state"))
+INVARIANTS = (
+    invariants.rounds("local_steps"),
+    _routes.server_step.on("params", "outer_opt_state"),
+    invariants.carried_states("outer_opt_state", "outer_optimizer"),
+)
 
 LIGHTER_BY = ("staleness_exponent",)
 """Updates from old parameters have a smaller weight."""

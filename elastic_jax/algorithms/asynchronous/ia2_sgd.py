@@ -38,7 +38,7 @@ import jax.numpy as jnp
 import optax
 from jax import Array
 
-from elastic_jax import base, clocks, links, routes, schedules, stacked
+from elastic_jax import base, clocks, invariants, links, routes, schedules, stacked
 from elastic_jax._core import arguments
 from elastic_jax._methods import arrivals, bounds, mean_grads
 from elastic_jax.base import (
@@ -236,7 +236,7 @@ def build(
 SGD_LIMIT: Mapping[str, Any] = {"num_workers": 1}
 
 ROUTE = routes.server.on("snapshots", "read_steps", "jobs")
-INVARIANTS = ()
+INVARIANTS = (invariants.carried_states("opt_state"),)
 
 EXACT: tuple[Mapping[str, Any], ...] = ({},)
 

@@ -34,7 +34,7 @@ import jax.numpy as jnp
 import optax
 from jax import Array
 
-from elastic_jax import base, clocks, links, routes, schedules, stacked
+from elastic_jax import base, clocks, invariants, links, routes, schedules, stacked
 from elastic_jax._core import arguments
 from elastic_jax._methods import bounds
 from elastic_jax.base import Algorithm, Constants, Info, Late, Oracle, Params, PyTree, Stacked, StepSize
@@ -227,7 +227,7 @@ def build(
 SGD_LIMIT: Mapping[str, Any] = {"num_workers": 1}
 
 ROUTE = routes.scheduled.on("schedule_state")
-INVARIANTS = ()
+INVARIANTS = (invariants.optimizer_states("opt_state"),)
 
 LIGHTER_BY = ("compensation",)
 """With compensation, gradients computed far from x have a smaller weight."""

@@ -35,7 +35,7 @@ import jax.numpy as jnp
 import optax
 from jax import Array
 
-from elastic_jax import base, clocks, compensations, links, routes, schedules, stacked
+from elastic_jax import base, clocks, compensations, invariants, links, routes, schedules, stacked
 from elastic_jax._core import arguments
 from elastic_jax._methods import bounds
 from elastic_jax.base import Algorithm, Constants, Info, Late, Oracle, Params, PyTree, Stacked, StepSize
@@ -228,4 +228,4 @@ def build(
 SGD_LIMIT: Mapping[str, Any] = {"num_workers": 1}
 
 ROUTE = routes.server.on("snapshots", "read_steps", "jobs")
-INVARIANTS = ()
+INVARIANTS = (invariants.carried_states("opt_state"),)

@@ -37,7 +37,7 @@ import jax.numpy as jnp
 import optax
 from jax import Array
 
-from elastic_jax import base, compensations, stacked
+from elastic_jax import base, compensations, invariants, stacked
 from elastic_jax._core import arguments
 from elastic_jax._methods import bounds, stages, worker_optimizers
 from elastic_jax.algorithms.asynchronous import _routes
@@ -275,7 +275,7 @@ def build(
 SGD_LIMIT: Mapping[str, Any] = {"leaf_delays": 0}
 
 ROUTE = _routes.pipeline
-INVARIANTS = ()
+INVARIANTS = (invariants.carried_states("opt_states"),)
 
 CORRECTED: Mapping[str, Any] = {"leaf_order": "names"}
 """Runs that were stored without this argument ordered the layers by their names."""

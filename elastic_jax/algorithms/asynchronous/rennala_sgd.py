@@ -197,4 +197,4 @@ def build(
 SGD_LIMIT: Mapping[str, Any] = {"num_workers": 1}
 
 ROUTE = routes.fresh
-INVARIANTS = (invariants.on_schedule("schedule_state"),)
+INVARIANTS = (invariants.on_schedule("schedule_state"), invariants.optimizer_states("opt_state"))

@@ -40,7 +40,7 @@ import jax.numpy as jnp
 import optax
 from jax import Array
 
-from elastic_jax import base, clocks, links, schedules, stacked
+from elastic_jax import base, clocks, invariants, links, schedules, stacked
 from elastic_jax._core import arguments
 from elastic_jax._methods import arrivals, bounds, mean_grads
 from elastic_jax.algorithms.asynchronous import _routes
@@ -261,7 +261,7 @@ def build(
 SGD_LIMIT: Mapping[str, Any] = {"num_workers": 1}
 
 ROUTE = _routes.server_with_rounds.on("snapshots", "read_steps", "jobs", "has_read", "num_grads")
-INVARIANTS = ()
+INVARIANTS = (invariants.carried_states("opt_state"),)
 
 EXACT: tuple[Mapping[str, Any], ...] = ({},)
 

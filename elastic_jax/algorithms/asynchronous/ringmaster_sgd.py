@@ -39,7 +39,7 @@ import jax.numpy as jnp
 import optax
 from jax import Array
 
-from elastic_jax import base, clocks, links, schedules, stacked
+from elastic_jax import base, clocks, invariants, links, schedules, stacked
 from elastic_jax._core import arguments
 from elastic_jax._methods import arrivals, bounds
 from elastic_jax.algorithms.asynchronous import _routes
@@ -226,7 +226,7 @@ def build(
 SGD_LIMIT: Mapping[str, Any] = {"num_workers": 1}
 
 ROUTE = _routes.server_with_threshold.on("snapshots", "read_steps", "jobs", "read_updates", "num_updates")
-INVARIANTS = ()
+INVARIANTS = (invariants.carried_states("opt_state"),)
 
 LIGHTER_BY = ("largest_delay",)
 """Gradients that are too old have weight 0."""

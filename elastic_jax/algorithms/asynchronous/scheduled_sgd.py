@@ -37,7 +37,7 @@ import jax.numpy as jnp
 import optax
 from jax import Array
 
-from elastic_jax import base, links, routes, schedules, stacked
+from elastic_jax import base, invariants, links, routes, schedules, stacked
 from elastic_jax._core import arguments
 from elastic_jax._methods import bounds
 from elastic_jax.base import Algorithm, Constants, Info, Late, Oracle, Params, PyTree, Stacked, StepSize
@@ -217,4 +217,4 @@ def build(
 SGD_LIMIT: Mapping[str, Any] = {"num_workers": 1}
 
 ROUTE = routes.scheduled.on("schedule_state")
-INVARIANTS = ()
+INVARIANTS = (invariants.optimizer_states("opt_state"),)

@@ -277,4 +277,5 @@ ROUTE = _routes.shared_memory.on("writes", "memories", "params")
 INVARIANTS = (
     invariants.compressed_updates("compressor", unless="error_feedback"),
     invariants.small_memories("memories", "compressor"),
+    invariants.optimizer_states("opt_states"),
 )

@@ -39,7 +39,7 @@ import numpy as np
 import optax
 from jax import Array
 
-from elastic_jax import base, clocks, links, schedules, stacked, topologies
+from elastic_jax import base, clocks, invariants, links, schedules, stacked, topologies
 from elastic_jax._core import arguments
 from elastic_jax._methods import frozen
 from elastic_jax.algorithms.decentralized import _routes
@@ -247,7 +247,7 @@ partner to average with.
 """
 
 ROUTE = _routes.gossip_in_turn.on("read_params", "local_params", "read_steps", "jobs")
-INVARIANTS = ()
+INVARIANTS = (invariants.optimizer_states("opt_states"),)
 
 
 def _draw_neighbour(key: Array, worker: Array, topology: topologies.Topology) -> Array:

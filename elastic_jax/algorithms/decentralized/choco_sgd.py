@@ -263,6 +263,7 @@ SGD_LIMIT: Mapping[str, Any] = {
 INVARIANTS = (
     invariants.own_params(),
     invariants.near_estimates("estimates", "compressor", before_mixing="quantize_first"),
+    invariants.optimizer_states("opt_states"),
 )
 
 COOPERATIVE: tuple[tuple[Mapping[str, Any], Callable[[int], Mapping[str, Any]]], ...] = (

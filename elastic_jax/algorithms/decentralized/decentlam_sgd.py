@@ -224,4 +224,4 @@ def build(
 
 SGD_LIMIT: Mapping[str, Any] = {"topology": topologies.complete, "momentum": 0.0}
 
-INVARIANTS = (invariants.own_params(),)
+INVARIANTS = (invariants.own_params(), invariants.optimizer_states("opt_states"))

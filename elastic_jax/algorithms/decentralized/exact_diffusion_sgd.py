@@ -246,6 +246,7 @@ INVARIANTS = (
     invariants.own_params(),
     invariants.rounds("period", first="first_exchange"),
     invariants.same_mean("duals", text="Σ_i π^i = 0"),
+    invariants.optimizer_states("opt_states"),
 )
 
 EXACT: tuple[Mapping[str, Any], ...] = ({}, {"combine_first": True}, {"period": 3})

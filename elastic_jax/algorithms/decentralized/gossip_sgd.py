@@ -219,7 +219,7 @@ def build(
 SGD_LIMIT: Mapping[str, Any] = {"mixing": mixings.average, "period": 1}
 
 ROUTE = routes.gossip
-INVARIANTS = (invariants.rounds("period", first="first_exchange"),)
+INVARIANTS = (invariants.rounds("period", first="first_exchange"), invariants.optimizer_states("opt_states"))
 
 COOPERATIVE: tuple[tuple[Mapping[str, Any], Callable[[int], Mapping[str, Any]]], ...] = (
     ({"period": 2}, lambda n: {"period": 2, "mixing": mixings.around_ring(n)}),

@@ -218,7 +218,11 @@ def build(
 
 SGD_LIMIT: Mapping[str, Any] = {"topology": topologies.complete, "order": "adapt_first"}
 
-INVARIANTS = (invariants.own_params(), invariants.same_mean("trackers", "old_grads", text="Σ_i y^i = Σ_i g^i"))
+INVARIANTS = (
+    invariants.own_params(),
+    invariants.same_mean("trackers", "old_grads", text="Σ_i y^i = Σ_i g^i"),
+    invariants.carried_states("opt_states"),
+)
 
 EXACT: tuple[Mapping[str, Any], ...] = ({}, {"order": "half"}, {"order": "combine_first"})
 """Arguments with which exact gradients lead to the optimum, even on non-IID data."""

@@ -254,7 +254,11 @@ SGD_LIMIT: Mapping[str, Any] = {
     "consensus_step_size": 2.0,
 }
 
-INVARIANTS = (invariants.own_params(), invariants.same_mean("duals", text="Σ_i π^i = 0"))
+INVARIANTS = (
+    invariants.own_params(),
+    invariants.same_mean("duals", text="Σ_i π^i = 0"),
+    invariants.optimizer_states("opt_states"),
+)
 
 EXACT: tuple[Mapping[str, Any], ...] = ({}, {"compressor": compressors.qsgd(2)}, {"compressor": compressors.top_k(0.5)})
 """Arguments with which exact gradients lead to the optimum, even on non-IID data."""

@@ -250,7 +250,7 @@ def build(
 SGD_LIMIT: Mapping[str, Any] | None = None  # pairs do not average all workers
 
 ROUTE = _routes.pairs_with_momentum.on("local_params", "outer_params", "velocities")
-INVARIANTS = (invariants.rounds("period", first="first_exchange"),)
+INVARIANTS = (invariants.rounds("period", first="first_exchange"), invariants.optimizer_states("opt_states"))
 
 COOPERATIVE: tuple[tuple[Mapping[str, Any], Callable[[int], Mapping[str, Any]]], ...] = (
     (

@@ -43,7 +43,7 @@ import jax.numpy as jnp
 import optax
 from jax import Array
 
-from elastic_jax import base, shares as share_models, stacked
+from elastic_jax import base, invariants, shares as share_models, stacked
 from elastic_jax._core import arguments, products
 from elastic_jax._methods import bounds, communications
 from elastic_jax.algorithms.decentralized import _routes
@@ -238,7 +238,7 @@ def build(
 SGD_LIMIT: Mapping[str, Any] = {"shares": share_models.all_to_all, "delay": 0}
 
 ROUTE = _routes.push_sum.on("pushed_params", "push_weights", "messages", "message_weights")
-INVARIANTS = ()
+INVARIANTS = (invariants.optimizer_states("opt_states"),)
 
 BITS_BESIDE = 32
 """Bits that each message needs for its weight, in addition to the parameters."""

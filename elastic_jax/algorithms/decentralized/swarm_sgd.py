@@ -356,7 +356,7 @@ SGD_LIMIT: Mapping[str, Any] = {"num_workers": 2, "local_steps": 1}
 ROUTE = _routes.swarm.on(
     "next_workers", "next_partners", "remaining_steps", "local_params", "base_params", "last_batches", "distances"
 )
-INVARIANTS = (invariants.rounds("local_steps"),)
+INVARIANTS = (invariants.rounds("local_steps"), invariants.carried_states("opt_states"))
 
 ADAPTIVE: Mapping[str, str] = {"bits_sent": "quantizer"}
 """With a quantiser, `bits_sent` depends on the run: wrong messages are sent again."""

@@ -277,4 +277,4 @@ of this method is `elastic_averaging_sgd`.
 """
 
 ROUTE = _routes.anchor_in_turn.on("local_params", "anchor_params", "jobs", "num_local_steps")
-INVARIANTS = (invariants.rounds("period", first="first_exchange"),)
+INVARIANTS = (invariants.rounds("period", first="first_exchange"), invariants.optimizer_states("opt_states"))

@@ -205,7 +205,7 @@ def build(
 SGD_LIMIT: Mapping[str, Any] = {"period": 1, "max_length": 1e9}
 
 ROUTE = routes.local
-INVARIANTS = (invariants.rounds("period", first="first_exchange"),)
+INVARIANTS = (invariants.rounds("period", first="first_exchange"), invariants.optimizer_states("opt_states"))
 
 
 def _clip(updates: PyTree, max_length: float) -> PyTree:

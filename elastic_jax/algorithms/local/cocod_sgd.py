@@ -211,7 +211,7 @@ def build(
 SGD_LIMIT: Mapping[str, Any] = {"num_workers": 1}
 
 ROUTE = _routes.late_average.on("local_params", "round_params")
-INVARIANTS = (invariants.rounds("period", first="first_exchange"),)
+INVARIANTS = (invariants.rounds("period", first="first_exchange"), invariants.optimizer_states("opt_states"))
 
 
 def _correct(local_params: PyTree, round_params: PyTree) -> tuple[PyTree, PyTree]:

@@ -254,7 +254,7 @@ def build(
 SGD_LIMIT: Mapping[str, Any] = {"period": 1}
 
 ROUTE = routes.gossip
-INVARIANTS = (invariants.rounds("period", first="first_exchange"),)
+INVARIANTS = (invariants.rounds("period", first="first_exchange"), invariants.optimizer_states("opt_states"))
 
 
 def _mix_with_auxiliary(mix: Callable[[PyTree], PyTree], rows: PyTree, auxiliary: PyTree) -> tuple[PyTree, PyTree]:

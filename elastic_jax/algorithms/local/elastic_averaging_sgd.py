@@ -233,7 +233,7 @@ variant is `cooperative_sgd` with one auxiliary row.
 """
 
 ROUTE = _routes.anchor
-INVARIANTS = (invariants.rounds("period", first="first_exchange"),)
+INVARIANTS = (invariants.rounds("period", first="first_exchange"), invariants.optimizer_states("opt_states"))
 
 COOPERATIVE: tuple[tuple[Mapping[str, Any], Callable[[int], Mapping[str, Any]]], ...] = (
     ({"period": 2}, lambda n: {"period": 2, "num_auxiliary": 1, "mixing": mixings.elastic(n)}),

@@ -354,6 +354,9 @@ ROUTE = _routes.two_levels
 INVARIANTS = (
     invariants.rounds("period", first="first_exchange", first_in_group="first_group_exchange", merge="merge"),
     _outer_steps.outer_steps.on("outer_params", "outer_opt_state", "group_params", "base_params", "group_opt_states"),
+    invariants.optimizer_states("opt_states"),
+    invariants.carried_states("group_opt_states", "group_optimizer"),
+    invariants.carried_states("outer_opt_state", "outer_optimizer"),
 )
 
 COOPERATIVE: tuple[tuple[Mapping[str, Any], Callable[[int], Mapping[str, Any]]], ...] = (

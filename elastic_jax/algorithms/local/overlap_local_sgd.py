@@ -253,7 +253,7 @@ that does have such a limit.
 """
 
 ROUTE = _routes.late_anchor.on("local_params", "anchor_params", "anchor_momentum")
-INVARIANTS = (invariants.rounds("period", first="first_exchange"),)
+INVARIANTS = (invariants.rounds("period", first="first_exchange"), invariants.optimizer_states("opt_states"))
 
 
 def _meet(

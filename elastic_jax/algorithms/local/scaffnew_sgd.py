@@ -184,7 +184,11 @@ def build(
 
 SGD_LIMIT: Mapping[str, Any] = {"mean_period": 1.0}
 
-INVARIANTS = (invariants.own_params(), invariants.same_mean("duals", text="Σ_i π^i = 0"))
+INVARIANTS = (
+    invariants.own_params(),
+    invariants.same_mean("duals", text="Σ_i π^i = 0"),
+    invariants.optimizer_states("opt_states"),
+)
 
 EXACT: tuple[Mapping[str, Any], ...] = ({"mean_period": 4.0},)
 """Arguments with which exact gradients lead to the optimum on heterogeneous data."""

@@ -291,6 +291,7 @@ INVARIANTS = (
     invariants.rounds("period", first="first_exchange"),
     invariants.same_mean("controls", "mean_control", text="Σ_i q^i = n q"),
     _outer_steps.corrected_round.on("round_start", "controls", "mean_control"),
+    invariants.carried_states("opt_states"),
 )
 
 EXACT: tuple[Mapping[str, Any], ...] = ({"period": 4}, {"period": 4, "num_sampled": 2})

@@ -34,7 +34,7 @@ import jax.numpy as jnp
 import optax
 from jax import Array
 
-from elastic_jax import base, compressors, stacked
+from elastic_jax import base, compressors, invariants, stacked
 from elastic_jax._core import arguments
 from elastic_jax._methods import bounds, frozen
 from elastic_jax.algorithms.local import _routes
@@ -202,4 +202,4 @@ def build(
 SGD_LIMIT: Mapping[str, Any] = {"fraction": 1.0}
 
 ROUTE = _routes.random_entries
-INVARIANTS = ()
+INVARIANTS = (invariants.optimizer_states("opt_states"),)

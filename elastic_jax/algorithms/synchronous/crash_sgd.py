@@ -282,4 +282,4 @@ def build(
 SGD_LIMIT: Mapping[str, Any] = {"crashes": crash_models.none()}
 
 ROUTE = _routes.crashes.on("is_alive")
-INVARIANTS = (invariants.budget("is_alive", "crashes"),)
+INVARIANTS = (invariants.budget("is_alive", "crashes"), invariants.optimizer_states("opt_states"))

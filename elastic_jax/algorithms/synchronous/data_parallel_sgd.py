@@ -217,4 +217,5 @@ ROUTE = routes.fresh
 INVARIANTS = (
     invariants.compressed_updates("compressor", unless="error_feedback", warmup="warmup_steps"),
     _routes.all_reduce.on("params", "opt_state", "factors", "grad_memories"),
+    invariants.carried_states("opt_state"),
 )

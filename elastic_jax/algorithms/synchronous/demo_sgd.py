@@ -45,7 +45,7 @@ import jax.numpy as jnp
 import optax
 from jax import Array
 
-from elastic_jax import base, compressors, routes, stacked
+from elastic_jax import base, compressors, invariants, routes, stacked
 from elastic_jax._core import arguments
 from elastic_jax._methods import communications, senders
 from elastic_jax.algorithms.synchronous import _dct
@@ -205,7 +205,7 @@ def build(
 SGD_LIMIT = None  # all parameters move by α, whatever the size of the gradient
 
 ROUTE = routes.fresh
-INVARIANTS = ()
+INVARIANTS = (invariants.carried_states("opt_state"),)
 
 CORRECTED: Mapping[str, Any] = {"mean_over": "workers"}
 """Runs that were stored without `mean_over` divided every frequency by n."""

@@ -39,7 +39,7 @@ import jax.numpy as jnp
 import optax
 from jax import Array
 
-from elastic_jax import base, compressors, routes, stacked
+from elastic_jax import base, compressors, invariants, routes, stacked
 from elastic_jax._core import arguments
 from elastic_jax._methods import communications
 from elastic_jax.base import Algorithm, Constants, Info, NotInViews, Oracle, Params, PyTree, Stacked, StepSize
@@ -199,7 +199,7 @@ def build(
 SGD_LIMIT: Mapping[str, Any] = {"compressor": compressors.identity(), "momentum": 0.0}
 
 ROUTE = routes.fresh
-INVARIANTS = ()
+INVARIANTS = (invariants.carried_states("opt_state"),)
 
 EXACT: tuple[Mapping[str, Any], ...] = (
     {"compressor": compressors.top_k(0.5)},

@@ -39,7 +39,7 @@ import jax.numpy as jnp
 import optax
 from jax import Array
 
-from elastic_jax import barriers as barrier_models, base, stacked
+from elastic_jax import barriers as barrier_models, base, invariants, stacked
 from elastic_jax._core import arguments
 from elastic_jax._methods import layers, worker_optimizers
 from elastic_jax.algorithms.synchronous import _routes
@@ -270,7 +270,7 @@ def build(
 SGD_LIMIT: Mapping[str, Any] = {"barrier": barrier_models.everything()}
 
 ROUTE = _routes.barrier.on("num_late")
-INVARIANTS = ()
+INVARIANTS = (invariants.optimizer_states("opt_states"),)
 
 CORRECTED: Mapping[str, Any] = {"leaf_order": "names"}
 """Runs that were stored without `leaf_order` ordered the layers by their names."""

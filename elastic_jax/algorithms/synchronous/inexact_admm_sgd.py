@@ -251,7 +251,7 @@ def build(
 SGD_LIMIT: Mapping[str, Any] | None = None  # with ρ = λ = 0 it is the optimistic gradient, which uses the previous one
 
 ROUTE = routes.fresh
-INVARIANTS = (invariants.negative_grads("duals", unless="second_moments"),)
+INVARIANTS = (invariants.negative_grads("duals", unless="second_moments"), invariants.optimizer_states("opt_states"))
 
 
 def objective_weights(*, worker_weights: Sequence[float]) -> Sequence[float]:

@@ -52,7 +52,7 @@ import numpy as np
 import optax
 from jax import Array
 
-from elastic_jax import base, deadlines as deadline_models, routes, stacked
+from elastic_jax import base, deadlines as deadline_models, invariants, routes, stacked
 from elastic_jax._core import arguments
 from elastic_jax._methods import layers, worker_optimizers
 from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, PyTree, Stacked, StepSize
@@ -230,7 +230,7 @@ def build(
 SGD_LIMIT: Mapping[str, Any] = {"deadline": deadline_models.none()}
 
 ROUTE = routes.fresh
-INVARIANTS = ()
+INVARIANTS = (invariants.carried_states("opt_states"),)
 
 BY_LAYERS = "is_corrected"
 """Declares that the updates are -α g times a factor for each layer.

@@ -356,7 +356,7 @@ def build(
 SGD_LIMIT: Mapping[str, Any] = {"drops": drop_models.none()}
 
 ROUTE = _routes.drops.on("num_missing", "pendings")
-INVARIANTS = (invariants.budget("num_missing", "max_missing"),)
+INVARIANTS = (invariants.budget("num_missing", "max_missing"), invariants.optimizer_states("opt_states"))
 
 
 def _limit_drops(is_delivered: Array, num_missing: Array, *, piggyback: bool, max_missing: int | None) -> Array:

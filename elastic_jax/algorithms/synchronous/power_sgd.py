@@ -50,7 +50,7 @@ import jax.numpy as jnp
 import optax
 from jax import Array
 
-from elastic_jax import base, stacked
+from elastic_jax import base, invariants, stacked
 from elastic_jax._core import arguments
 from elastic_jax._methods import worker_optimizers
 from elastic_jax.algorithms.synchronous import _routes
@@ -211,4 +211,4 @@ def build(
 SGD_LIMIT: Mapping[str, Any] = {"rank": 2**20}
 
 ROUTE = _routes.shared_factors.on("memories", "factors")
-INVARIANTS = ()
+INVARIANTS = (invariants.optimizer_states("opt_states"),)

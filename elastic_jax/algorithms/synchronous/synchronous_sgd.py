@@ -234,4 +234,5 @@ ROUTE = routes.error_feedback
 INVARIANTS = (
     invariants.compressed_updates("compressor", unless="error_feedback"),
     invariants.small_memories("memories", "compressor"),
+    invariants.optimizer_states("opt_states"),
 )

@@ -209,6 +209,14 @@ def _users_files(config: Mapping[str, Any]) -> dict[str, str]:
     return {path.name: files.checksum(path) for path in paths if path.is_file()}
 
 
+_WITHOUT_SETTING = {
+    "own_loaders": "Its seeds share one loader; to continue with that, pass share_batches=True",
+    "master_weights": "Its state is in half precision; to continue with that, pass "
+    "algorithm._replace(pure_half_precision=True), or --set pure_half_precision=True",
+}
+"""{setting: how to continue a stored run that does not have it}."""
+
+
 def _check_same_config(
     folder: Path, stored: Mapping[str, Any], record: Mapping[str, Any], records: Records | Mapping[str, Any]
 ) -> None:
@@ -222,8 +230,9 @@ def _check_same_config(
         return
 
     lines = "\n  ".join(mismatches)
-    if any(line.startswith("own_loaders") for line in mismatches) and not stored["run"].get("own_loaders"):
-        lines += "\nIts seeds share one loader; to continue with that, pass share_batches=True"
+    for setting, way_on in _WITHOUT_SETTING.items():
+        if any(line.startswith(setting) for line in mismatches) and not stored["run"].get(setting):
+            lines += f"\n{way_on}"
     if _rounds_alike(stored["environment"], record["environment"]) or not all(map(CHECKSUM.search, mismatches)):
         raise ConfigMismatch(
             f"{folder} holds a run with another configuration; use another folder, or the old settings:\n  {lines}"
