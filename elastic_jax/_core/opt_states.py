@@ -103,7 +103,7 @@ def _find_incompatibility(
     names = "unknown"
     try:
         state = jax.eval_shape(optimizer.init, params)
-        names = ", ".join(dict.fromkeys(_type_names(state))) or type(state).__name__
+        names = ", ".join(dict.fromkeys(type_names(state))) or type(state).__name__
         updates, new_state = jax.eval_shape(partial(update_optimizer, optimizer), params, state, params, loss)
     except Exception as error:  # optimisers can raise anything
         reason = (str(error).strip() or type(error).__name__).splitlines()[0]
@@ -189,11 +189,11 @@ def leaves_in(states: PyTree, *fields: str) -> list[Any]:
 def replace_states(old_states: PyTree, new_states: PyTree) -> PyTree:
     """Return `new_states`, with the fields of `old_states` that outlast a reset.
 
-    These are the hyper-parameters, which a user may have set by hand, and the total
-    number of skipped gradients.
+    These are the hyper-parameters, which a user may have set by hand, and the counts of
+    skipped gradients, by which `optax.apply_if_finite` gives up.
     """
     leaves, treedef = jax.tree.flatten(new_states)
-    are_lasting = are_in(old_states, "hyperparams", "total_notfinite")
+    are_lasting = are_in(old_states, "hyperparams", "total_notfinite", "notfinite_count", "last_finite")
     choices = zip(are_lasting, jax.tree.leaves(old_states), leaves, strict=True)
     return jax.tree.unflatten(treedef, [old if is_lasting else new for is_lasting, old, new in choices])
 
@@ -258,10 +258,10 @@ def update_optimizer(
 
 def has_masks(state: PyTree) -> bool:
     """Return whether an optimiser with this state may treat some leaves differently."""
-    return "MaskedState" in _type_names(state)
+    return "MaskedState" in type_names(state)
 
 
-def _type_names(state: PyTree) -> Iterator[str]:
+def type_names(state: PyTree) -> Iterator[str]:
     """Yield the types of the named tuples in a state, outermost first."""
     if isinstance(state, dict):
         state = tuple(state.values())
@@ -269,7 +269,7 @@ def _type_names(state: PyTree) -> Iterator[str]:
         if hasattr(state, "_fields") and not isinstance(state, optax.EmptyState):
             yield type(state).__name__
         for part in state:
-            yield from _type_names(part)
+            yield from type_names(part)
 
 
 def _shapes(tree: PyTree) -> tuple[Any, list[tuple[int, ...]]]:
@@ -320,6 +320,13 @@ def at_step(
     """
     others, put_back = split_hyperparams(opt_states, optimizer, params)
     return put_back(_set_schedule_counts(others, num_steps, optimizer, params))
+
+
+def has_schedule(states: PyTree, optimizer: optax.GradientTransformation, params: PyTree) -> bool:
+    """Return whether states have a count that `at_step` sets, or hyper-parameters that a user can set."""
+    now = at_step(states, jnp.int32(0), optimizer, params)
+    pairs = zip(jax.tree.leaves(states), jax.tree.leaves(now), strict=True)
+    return any(_are_named_hyperparams(states)) or any(old is not new for old, new in pairs)
 
 
 def _set_schedule_counts(

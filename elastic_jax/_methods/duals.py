@@ -11,25 +11,86 @@ by the mean of the u^i. At the fixed point, x^i = x* and π^i = -∇f_i(x*), how
 the f_i differ.
 
 π is in gradient units, so that a change of the step size does not move the fixed point.
-Optimisers other than plain SGD do not have an α. With such an optimiser, α = 1 and π is
-in parameter units.
+For another optimiser than plain SGD, α_t is the size of its first update for a gradient
+of 1, with its schedules at step t. If that cannot change, α = 1 and π is in parameter
+units. While α is 0, nothing is learnt, and π stays.
 """
 
 from __future__ import annotations
 
+import operator
+from functools import partial
 from typing import Any
 
 import jax
 import jax.numpy as jnp
+import optax
 from jax import Array
 
 from elastic_jax import stacked
+from elastic_jax._core import opt_states
 
 PyTree = Any
 
 
+def step_size_of(
+    step_size: Any, optimizer: optax.GradientTransformation, states: PyTree, params: PyTree, follows_schedule: bool
+) -> Any:
+    """Return α for the functions below: a number, a function of t, or None for 1.
+
+    For an optimiser, the function has a value for each leaf.
+
+    Args:
+        step_size: the step size of plain SGD, or None.
+        optimizer: the workers' optimiser.
+        states: its states, [n, ...]. Hyper-parameters that a user has set there count.
+        params: [...], the parameters. Only their ranks and dtypes matter.
+        follows_schedule: the argument of `build`.
+
+    Raises:
+        ValueError: the optimiser changes its step size in a way that cannot be followed.
+    """
+    if step_size is not None or not follows_schedule:
+        return step_size
+    kinds = set(opt_states.type_names(states))
+    has_schedule = opt_states.has_schedule(states, optimizer, params)
+    if "ReduceLROnPlateauState" in kinds or (has_schedule and "MultiStepsState" in kinds):
+        raise ValueError(
+            "this method's corrections must follow the step size, which they cannot with `reduce_on_plateau`, or with "
+            "a schedule and `optax.MultiSteps`; give the optimiser a schedule, and accumulate by `num_microbatches=`"
+        )
+    return partial(_response, optimizer, stacked.first(states), params) if has_schedule else None
+
+
+def _response(optimizer: optax.GradientTransformation, state: PyTree, params: PyTree, num_steps: Array) -> PyTree:
+    """Return how far a fresh optimiser moves one entry of each leaf for a gradient of 1 in step t."""
+    zeros = jax.tree.map(lambda leaf: jnp.zeros((1,) * leaf.ndim, leaf.dtype), stacked.wide(params))
+    fresh = opt_states.at_step(opt_states.replace_states(state, optimizer.init(zeros)), num_steps, optimizer, zeros)
+    with_gradient, without = (
+        opt_states.update_optimizer(optimizer, grad, fresh, zeros, jnp.zeros(()))[0]
+        for grad in (jax.tree.map(jnp.ones_like, zeros), zeros)
+    )
+    return jax.tree.map(lambda one, other: jnp.mean(jnp.abs(one - other)), with_gradient, without)
+
+
+def times(step_size: Any, tree: PyTree) -> PyTree:
+    """Multiply a tree by one step size, or by one for each leaf."""
+    return jax.tree.map(stacked.scale, step_size, tree)
+
+
+def over(tree: PyTree, step_size: Any) -> PyTree:
+    """Divide a tree by one step size, or by one for each leaf. Where that is 0, the result is 0."""
+
+    def inverse(size: Any) -> Any:
+        if isinstance(size, float):
+            return 1.0 / size if size else 0.0
+        return jnp.where(size == 0, 0, 1.0 / size)
+
+    return times(jax.tree.map(inverse, step_size), tree)
+
+
 def step_size_now(step_size: Any, num_steps: Array) -> Any:
-    """Return α_t of plain SGD, constant or from a schedule; 1 for None."""
+    """Return α_t from the result of `step_size_of`."""
     if step_size is None:
         return 1.0
     return step_size(num_steps) if callable(step_size) else step_size
@@ -46,15 +107,15 @@ def step_size_of_round(step_size: Any, num_steps: Array, period: int, first_exch
     """
     if first_exchange is not None:
         first, later = (step_size_of_round(step_size, num_steps, length) for length in (first_exchange, period))
-        return jnp.where(num_steps < first_exchange, first, later)
+        return jax.tree.map(partial(jnp.where, num_steps < first_exchange), first, later)
     if period > 1 and callable(step_size):
-        return jnp.sum(jax.vmap(step_size)(num_steps - jnp.arange(period, dtype=num_steps.dtype)))
-    return period * step_size_now(step_size, num_steps)
+        return jax.tree.map(jnp.sum, jax.vmap(step_size)(num_steps - jnp.arange(period, dtype=num_steps.dtype)))
+    return jax.tree.map(lambda size: period * size, step_size_now(step_size, num_steps))
 
 
 def corrected(rows: PyTree, updates: PyTree, duals: PyTree, step_size: Any) -> PyTree:
     """Return x^i + u^i - α π^i: [n, ...] each."""
-    return stacked.add(stacked.add(rows, updates), stacked.scale(-step_size, duals))
+    return stacked.add(stacked.add(rows, updates), times(jax.tree.map(operator.neg, step_size), duals))
 
 
 def exchanged(rows: PyTree, removed: PyTree, duals: PyTree, step_size: Any) -> tuple[PyTree, PyTree]:
@@ -66,4 +127,4 @@ def exchanged(rows: PyTree, removed: PyTree, duals: PyTree, step_size: Any) -> t
         duals: the duals π, [n, ...].
         step_size: the step size of a round, α H.
     """
-    return stacked.subtract(rows, removed), stacked.add(duals, stacked.scale(1.0 / step_size, removed))
+    return stacked.subtract(rows, removed), stacked.add(duals, over(removed, step_size))

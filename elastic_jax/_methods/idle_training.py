@@ -30,7 +30,6 @@ A step size that was divided by 10 three times stays above this fraction.
 """
 MANY_SKIPS = 10
 """Number of skipped gradients from which a run that ends on one gets a warning."""
-RESTARTS = "{} resets its {}, so a schedule restarts again and again, instead of spanning the run"
 
 
 def short_run_warnings(algorithm: Algorithm, start: Params, num_steps: int) -> Iterator[str]:
@@ -42,30 +41,32 @@ def short_run_warnings(algorithm: Algorithm, start: Params, num_steps: int) -> I
         yield f"the run never leaves its warm-up: num_steps = {num_steps}, and warmup_steps = {warmup}"
     elif num_steps < first_end:
         yield f"the run never completes a period: num_steps = {num_steps}, and the first one ends with step {first_end}"
-    yield from accumulation_warnings(algorithm, start, num_steps)
+    elif num_steps < (needed := _num_accumulated(arguments, start)):
+        yield f"the run never applies an update: optax.MultiSteps needs {needed} gradients, but num_steps = {num_steps}"
 
 
-def accumulation_warnings(algorithm: Algorithm, start: Params, num_steps: int | None = None) -> Iterator[str]:
-    """Yield a warning if `optax.MultiSteps` never gets enough gradients for an update.
-
-    `num_steps` is None if the length of the run is not known.
-    """
+def refuse_lost_accumulation(algorithm: Algorithm, start: Params) -> None:
+    """Raise a `ValueError` if the method resets `optax.MultiSteps` between two of its updates."""
     arguments = base.hyper_parameters(algorithm)
-    lifetimes = [] if num_steps is None else [(num_steps, f"num_steps = {num_steps}")]
-    is_reset = "reset" in (arguments.get("opt_states_at_joining"), arguments.get("opt_states_at_averaging"))
-    if is_reset and _integer_argument(arguments, "period"):
-        longest = max(_integer_argument(arguments, "period", max), _first_round(arguments))
-        lifetimes.append((longest, f"it is reset after each period of {longest} steps"))
-    elif "schedule" in arguments and "local_steps" in arguments:  # each job has a new optimiser
-        longest = _integer_argument(arguments, "local_steps", max)
-        lifetimes = [(longest, f"it is reset after local_steps = {longest}")]
+    names = []
+    if "reset" in (arguments.get("opt_states_at_joining"), arguments.get("opt_states_at_averaging")):
+        names = ["period", "first_exchange"]
+    elif "schedule" in arguments:  # each job has a new optimiser
+        names = ["local_steps"]
+    lengths = {name: _integers(arguments, name) for name in names}
+    needed = _num_accumulated(arguments, start) if any(lengths.values()) else 1
+    for name, values in lengths.items():
+        if any(value % needed for value in values):
+            raise ValueError(
+                f"{name} = {arguments[name]}, after which {algorithm.name} resets its optimiser and drops what "
+                f"optax.MultiSteps has collected; it must be a multiple of the {needed} gradients of an update"
+            )
 
+
+def _num_accumulated(arguments: Mapping[str, Any], start: Params) -> int:
     optimizer = arguments.get("optimizer")
-    if lifetimes and isinstance(optimizer, optax.GradientTransformation) and arguments.get("step_size") is None:
-        lifetime, cause = min(lifetimes)
-        needed = opt_states.num_accumulated(optimizer, start)
-        if lifetime < needed:
-            yield f"the run never applies an update: optax.MultiSteps needs {needed} gradients, but {cause}"
+    is_given = isinstance(optimizer, optax.GradientTransformation) and arguments.get("step_size") is None
+    return opt_states.num_accumulated(arguments["optimizer"], start) if is_given else 1
 
 
 def _first_round(arguments: Mapping[str, Any]) -> int:
@@ -82,14 +83,15 @@ def _first_round(arguments: Mapping[str, Any]) -> int:
     )
 
 
-def _integer_argument(arguments: Mapping[str, Any], name: str, choose: Any = min) -> int:
-    """Return an integer argument, or 0 if the argument is anything else.
+def _integer_argument(arguments: Mapping[str, Any], name: str) -> int:
+    """Return an integer argument, the smallest if each worker has its own, or else 0."""
+    return min(_integers(arguments, name), default=0)
 
-    If each worker has its own value, `choose` picks one.
-    """
+
+def _integers(arguments: Mapping[str, Any], name: str) -> tuple[int, ...]:
     value = arguments.get(name)
-    values = value if type(value) is tuple else (value,)
-    return int(choose(values)) if {type(item) for item in values} == {int} else 0
+    values: Any = value if type(value) is tuple else (value,)
+    return values if {type(item) for item in values} == {int} else ()
 
 
 def skip_warnings(state: PyTree, num_steps: int) -> Iterator[str]:
@@ -105,16 +107,6 @@ def skip_warnings(state: PyTree, num_steps: int) -> Iterator[str]:
             "the optimiser skipped its last gradient, as it does if one is not finite. Unless that was a single "
             "overflow, training has stood still; a smaller step size or loss scale may help"
         )
-
-
-def is_warming_up(algorithm: Algorithm, params: Params, num_steps: int) -> bool:
-    """Return whether a schedule of the workers' optimiser is still rising after these steps."""
-    optimizer = base.hyper_parameters(algorithm).get("optimizer")
-    if not isinstance(optimizer, optax.GradientTransformation):
-        return False
-    num_updates = num_steps // opt_states.num_accumulated(optimizer, params)
-    samples = (_sample_schedule(schedule, num_updates + 2) for schedule in closures.schedules(optimizer))
-    return any(step_sizes[-1].max() > step_sizes[:-1].max() for step_sizes in samples)
 
 
 def rounding_warnings(
@@ -160,11 +152,12 @@ def typical_count(counts: list[Any], num_steps: int) -> int:
 
 
 def schedule_warnings(algorithm: Algorithm, state: PyTree, num_steps: int) -> Iterator[str]:
-    """Yield a warning for each schedule that restarted, or ended before the run did.
+    """Yield a warning for each schedule that ended before the run did.
 
     `state` is the last state of the run.
     """
     build_arguments = base.hyper_parameters(algorithm)
+    is_restarted = build_arguments.get("restarts_schedules")
     state = stored.unwrap_sweep_state(state)
     names = [name for name, value in build_arguments.items() if isinstance(value, optax.GradientTransformation)]
     fields = state._asdict() if hasattr(state, "_asdict") else {"": state}
@@ -176,13 +169,11 @@ def schedule_warnings(algorithm: Algorithm, state: PyTree, num_steps: int) -> It
             fields[field] for field, owner in owners.items() if name == (owner if owner in names else "optimizer")
         ]
         counts = find_counts(opt_states, "ScaleByScheduleState", "WrappedScheduleState")
-        for schedule in closures.schedules(build_arguments[name]) if opt_states else ():
+        for schedule in closures.schedules(build_arguments[name]) if opt_states and not is_restarted else ():
             length = typical_count(devices.gather(counts), num_steps) if counts else num_steps
             step_sizes = _sample_schedule(schedule, length)
             has_ended = np.logical_and.accumulate(step_sizes[::-1] == step_sizes[-1])
-            if not counts and not has_ended.all():
-                yield RESTARTS.format(algorithm.name, name)
-            elif has_ended.sum() > 1 and step_sizes[-1].max() < NEGLIGIBLE * step_sizes.max():
+            if has_ended.sum() > 1 and step_sizes[-1].max() < NEGLIGIBLE * step_sizes.max():
                 yield (
                     f"{algorithm.name} stood still in the last {has_ended.mean():.0%} of its {length} updates, since "
                     f"the schedule of its {name} had ended. Give that the length num_updates in --set and --over, or "

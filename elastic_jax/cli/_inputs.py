@@ -15,13 +15,13 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 from jax.sharding import Mesh
 
-from elastic_jax import algorithms, clocks, problems
+from elastic_jax import algorithms, clocks, devices, problems
 from elastic_jax._core import arguments, by_name, descriptions, registry
 from elastic_jax._engine import packing
 from elastic_jax._io import files
 from elastic_jax._migrations.commands import has_equal_weights
 from elastic_jax._reports.console import print_line
-from elastic_jax.base import Algorithm, Problem
+from elastic_jax.base import Algorithm, Problem, Shards
 from elastic_jax.cli import _guessing
 from elastic_jax.run._storage import run_folder
 
@@ -173,10 +173,19 @@ def build_problem(
         are_ours = {descriptions.is_ours(algorithms.variant(name).build) for name in variants}
         with packing.allow_packing(are_ours == {True}):
             problem = by_name.call(module.build, bound, what=source.problem, **fixed)
+        _print_unequal_shards(problem)
         return problem, None if custom_load else fixed.get("dataset")
     if takes_kwargs:
         fixed |= {name: bound.pop(name) for name in list(bound) if name not in parameters}
-    return _build_user_problem(source.problem, module, bound, fixed), None
+    problem = _build_user_problem(source.problem, module, bound, fixed)
+    _print_unequal_shards(problem)
+    return problem, None
+
+
+def _print_unequal_shards(problem: Problem) -> None:
+    """Print the smallest and the largest shard, unless all are as equal as can be."""
+    if isinstance(problem.data, Shards) and np.ptp(sizes := devices.gather(problem.data.sizes)) > 1:
+        print_line(f"The smallest shard has {sizes.min():,} examples, and the largest {sizes.max():,}")
 
 
 def _find_custom_loader(module: ModuleType, *, is_needed: bool) -> tuple[Callable[..., Any] | None, list[str]]:

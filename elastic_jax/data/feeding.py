@@ -20,15 +20,16 @@ import numpy as np
 from elastic_jax._core import arguments, pytrees
 from elastic_jax.base import PyTree
 from elastic_jax.data.dataset import Dataset
-from elastic_jax.data.splits import count, labels_of, partition
+from elastic_jax.data.splits import by_owners, count, labels_of, partition
 
 
+@by_owners
 def batches(
     examples: Dataset | PyTree,
     *,
     num_workers: int,
     batch_size: int,
-    split: str = "iid",
+    split: str = "auto",
     labels: Any = None,
     alpha: float | None = None,
     seed: int = 0,
@@ -44,6 +45,7 @@ def batches(
         num_workers: the number of workers n, in [1, m].
         batch_size: the number of examples per worker, b >= 1.
         split: how the examples are split over the workers, see `partition`.
+            "auto" is "by_worker" if the data set has owners, and otherwise "iid".
         labels: the label of each example, see `partition`. Defaults to the training
             targets of a `Dataset`.
         alpha: the concentration of the Dirichlet split, see `partition`.

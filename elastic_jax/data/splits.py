@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import heapq
-import warnings
+from collections.abc import Callable
 from contextlib import AbstractContextManager
-from typing import Any
+from functools import partial, wraps
+from typing import Any, ParamSpec, TypeVar
 
 import jax
 import numpy as np
@@ -16,7 +16,13 @@ from elastic_jax._engine import packing
 from elastic_jax.base import PyTree, Shards
 from elastic_jax.data.dataset import Dataset
 
-SPLITS = ("iid", "by_label", "dirichlet", "in_order", "by_worker", "two_classes")
+Given = ParamSpec("Given")
+Made = TypeVar("Made")
+
+DIRICHLET = ("dirichlet", "dirichlet_balanced", "dirichlet_equal")
+SPLITS = ("iid", "by_label", *DIRICHLET, "in_order", "by_worker", "two_classes")
+NUM_DRAWS = 10
+"""How often a split is drawn before it is refused. More draws would favour rare, even splits."""
 MOST_PADDING = 1 / 3
 """Padding, as a fraction of the examples, above which `without_padding` applies."""
 FEW_WORKERS = 16
@@ -147,6 +153,11 @@ def partition(
       them into n parts whose sizes differ by at most 1, so each worker has few labels.
     - "dirichlet" gives worker i the fraction p_i of each label, with
       p ~ Dirichlet(alpha · 1_n). Shards then differ in both size and labels.
+    - "dirichlet_balanced" does the same, but a worker that holds m/n examples or more
+      gets none of the later labels. Sizes then differ less.
+    - "dirichlet_equal" gives shards whose sizes differ by at most 1. Worker i draws its
+      labels from q_i ~ Dirichlet(alpha · 1_c) over the c labels that are not used up.
+      The workers take turns. This split always succeeds.
     - "in_order" cuts the examples into n consecutive parts as they are given, e.g. in
       the order of their file. The first m mod n parts have one example more. This split
       does not depend on the seed.
@@ -161,25 +172,28 @@ def partition(
         num_workers: the number of workers n, in [1, m].
         split: the name of one of the splits above.
         labels: int[m], the label of each example. Ignored by "iid" and "in_order".
-        alpha: the concentration of the Dirichlet split, in [1e-3, 1e6]. With a small
+        alpha: the concentration of the Dirichlet splits, in [1e-3, 1e6]. With a small
             alpha, each label ends up on one worker. With a large alpha, the split is
             nearly IID. Must be None for the other splits.
         seed: the random seed, >= 0. The partition depends only on the arguments.
         min_size: the minimum number of examples per worker, with
-            1 <= n · min_size <= m. With "dirichlet" and "two_classes", shards that are
-            too small are topped up with random examples from the largest shard.
-            "by_worker" does not enforce the minimum.
+            1 <= n · min_size <= m. If a shard is smaller, the split is drawn again, up
+            to 10 times. Examples are never moved. "by_worker" does not enforce it.
 
     Raises:
         TypeError, ValueError: if an argument is invalid. The message names the
-            argument, its value and its range.
+            argument, its value and its range. Also if every draw has too small a shard.
 
     Source: M. Yurochkin et al., "Bayesian nonparametric federated learning of neural
     networks", ICML 2019, arXiv:1905.12022 (recalled), section 4: one Dirichlet draw for
     each label.
 
-    Departure: shards that are too small are topped up. Drawing again until all shards
-    are large enough would never end for a small alpha and many workers.
+    Source of "dirichlet_balanced": Li et al., "Federated learning on non-IID data silos"
+    (NIID-Bench), arXiv:2102.02079, and Vogels et al., RelaySGD, arXiv:2110.04175 (both
+    second hand, from code that follows them).
+
+    Source of "dirichlet_equal": Hsu, Qi, Brown, 2019, arXiv:1909.06335 (recalled). Their
+    α is c times ours.
 
     Source of "two_classes": McMahan et al., AISTATS 2017,
     arXiv:1602.05629 (second hand).
@@ -189,8 +203,8 @@ def partition(
     split = arguments.one_of("split", split, SPLITS)
     rng = arguments.seeded_generator(seed)
     min_size = arguments.integer("min_size", min_size, low=1, high=num_examples // num_workers)
-    if split != "dirichlet" and alpha is not None:
-        raise ValueError(f"alpha = {alpha!r} is given with split = {split!r}; it is only for split = 'dirichlet'")
+    if split not in DIRICHLET and alpha is not None:
+        raise ValueError(f"alpha = {alpha!r} is given with split = {split!r}; it is only for the Dirichlet splits")
 
     order = np.arange(num_examples) if split in ("in_order", "by_worker") else rng.permutation(num_examples)
     if split in ("iid", "in_order"):
@@ -202,9 +216,7 @@ def partition(
         return np.array_split(order, num_workers)
     if split == "two_classes":
         arguments.integer("num_workers", num_workers, low=1, high=num_examples // 2)
-        parts = np.array_split(order, 2 * num_workers)
-        pairs = rng.permutation(len(parts)).reshape(-1, 2)
-        return _top_up_small_shards([np.append(parts[first], parts[second]) for first, second in pairs], min_size)
+        return _with_min_size(partial(_two_parts_each, rng, order, num_workers), min_size, split)
 
     groups = np.split(order, np.flatnonzero(np.diff(label[order])) + 1)
     if split == "by_worker":
@@ -213,27 +225,99 @@ def partition(
         return groups
 
     if alpha is None:
-        raise ValueError("alpha = None with split = 'dirichlet'; it must be a number in [1e-3, 1e6], e.g. 0.5")
+        raise ValueError(f"alpha = None with split = {split!r}; it must be a number in [1e-3, 1e6], e.g. 0.5")
     alpha = arguments.real("alpha", alpha, low=1e-3, high=1e6)
+    if split == "dirichlet_equal":
+        return _equal_shards(rng, groups, num_workers, alpha)
+    draw = partial(_shares_of_labels, rng, groups, num_workers, alpha, is_balanced=split == "dirichlet_balanced")
+    return _with_min_size(draw, min_size, split)
+
+
+def _with_min_size(draw: Callable[[], list[np.ndarray]], min_size: int, split: str) -> list[np.ndarray]:
+    """Return the first draw in which no shard has fewer than `min_size` examples."""
+    for _ in range(NUM_DRAWS):
+        parts = draw()
+        if min(map(len, parts)) >= min_size:
+            return parts
+    fault = "without examples" if min_size == 1 else f"with fewer than min_size = {min_size} examples"
+    raise ValueError(
+        f"split = {split!r} left one of the {len(parts)} workers {fault} in each of {NUM_DRAWS} draws; use "
+        f"{'a larger alpha' if split in DIRICHLET else 'a smaller min_size'}, or split = 'dirichlet_equal', whose "
+        "shards have equal sizes"
+    )
+
+
+def _two_parts_each(rng: np.random.Generator, order: np.ndarray, num_workers: int) -> list[np.ndarray]:
+    parts = np.array_split(order, 2 * num_workers)
+    return [np.append(parts[first], parts[second]) for first, second in rng.permutation(len(parts)).reshape(-1, 2)]
+
+
+def _shares_of_labels(
+    rng: np.random.Generator, groups: list[np.ndarray], num_workers: int, alpha: float, *, is_balanced: bool
+) -> list[np.ndarray]:
+    """Divide the examples of each label in shares p ~ Dirichlet(α)."""
+    sizes = np.zeros(num_workers, np.int64)
+    most = sum(map(len, groups)) / num_workers if is_balanced else np.inf
     pieces = []  # [label][worker]
     for group in groups:
-        shares = rng.dirichlet(np.full(num_workers, alpha))
+        # some shares of a Dirichlet draw, divided by their sum, are a Dirichlet draw; this way none underflows
+        shares = np.zeros(num_workers)
+        shares[sizes < most] = rng.dirichlet(np.full(np.count_nonzero(sizes < most), alpha))
         cuts = np.round(np.cumsum(shares)[:-1] * len(group)).astype(np.int64)
         pieces.append(np.split(group, cuts))
-    return _top_up_small_shards(
-        [rng.permutation(np.concatenate(piece)) for piece in zip(*pieces, strict=True)], min_size
-    )
+        sizes += np.diff(cuts, prepend=0, append=len(group))
+    return [rng.permutation(np.concatenate(piece)) for piece in zip(*pieces, strict=True)]
+
+
+def _equal_shards(
+    rng: np.random.Generator, groups: list[np.ndarray], num_workers: int, alpha: float
+) -> list[np.ndarray]:
+    """Let the workers take turns to draw a label from their own q ~ Dirichlet(α), and take one of its examples."""
+    shape = num_workers, len(groups)
+    # log Gamma(α) = log Gamma(α + 1) + log(U)/α, which does not underflow for a small α
+    log_weights = np.log(rng.gamma(alpha + 1, size=shape)) - rng.exponential(size=shape) / alpha
+    left = np.array([len(group) for group in groups])
+    labels = np.empty(left.sum(), np.int64)  # turn t is that of worker t mod n
+    done = 0
+    while done < len(labels):
+        # the draws hold until a label is used up; few of them are made in vain
+        available = np.flatnonzero(left)
+        turns = np.arange(done, min(len(labels), done + max(64, left[available].min())))
+        scores = log_weights[np.ix_(turns % num_workers, available)]
+        drawn = available[np.argmax(scores + rng.gumbel(size=scores.shape), axis=1)]
+        is_over = np.bincount(drawn, minlength=len(left)) > left
+        num_valid = min(
+            (np.flatnonzero(drawn == label)[left[label]] for label in np.flatnonzero(is_over)), default=len(drawn)
+        )
+        labels[done : done + num_valid] = drawn[:num_valid]
+        left -= np.bincount(drawn[:num_valid], minlength=len(left))
+        done += num_valid
+
+    examples = np.empty_like(labels)
+    examples[np.argsort(labels, kind="stable")] = np.concatenate(groups)
+    return [rng.permutation(examples[worker::num_workers]) for worker in range(num_workers)]
 
 
 def labels_of(dataset: Dataset, split: str) -> np.ndarray:
     """Return the `labels` [m] by which `partition` splits a data set's training part."""
-    if split == "by_worker":
-        if dataset.workers is None:
-            raise ValueError(f"split = 'by_worker' needs labels, or a column 'worker' in {dataset.name}. {NAME_OWNERS}")
-        return dataset.workers
-    if dataset.workers is not None:
-        warnings.warn(f"split = {split!r} ignores the workers in {dataset.name}; 'by_worker' uses them", stacklevel=4)
-    return dataset.train_targets
+    if split != "by_worker":
+        return dataset.train_targets
+    if dataset.workers is None:
+        raise ValueError(f"split = 'by_worker' needs labels, or a column 'worker' in {dataset.name}. {NAME_OWNERS}")
+    return dataset.workers
+
+
+def by_owners(function: Callable[Given, Made]) -> Callable[Given, Made]:
+    """Decorate a function so that `split="auto"` is "by_worker" if a `Dataset` has owners, else "iid"."""
+
+    @wraps(function)
+    def call(*args: Given.args, **keywords: Given.kwargs) -> Made:
+        if keywords.get("split", "auto") == "auto":
+            datasets = [value for value in (*args, *keywords.values()) if isinstance(value, Dataset)]
+            keywords["split"] = "by_worker" if any(each.workers is not None for each in datasets) else "iid"
+        return function(*args, **keywords)
+
+    return call
 
 
 def count(examples: PyTree, name: str = "examples") -> int:
@@ -251,15 +335,15 @@ def count(examples: PyTree, name: str = "examples") -> int:
 
 
 def check_batch_size(batch_size: Any, num_examples: int, num_workers: int) -> int:
-    """Return `batch_size` after checking that it is in [1, m/n].
+    """Return `batch_size` after checking that it is in [1, m].
 
-    The batch size is also the minimum size of a shard.
+    Batches are drawn with replacement, so a shard may be smaller than a batch.
     """
     if num_workers > num_examples:
         raise ValueError(
             f"num_workers = {num_workers} is out of range; there are only {num_examples} training examples"
         )
-    return arguments.integer("batch_size", batch_size, low=1, high=num_examples // num_workers)
+    return arguments.integer("batch_size", batch_size, low=1, high=num_examples)
 
 
 def _check_labels(labels: Any, num_examples: int, split: str) -> np.ndarray:
@@ -272,23 +356,3 @@ def _check_labels(labels: Any, num_examples: int, split: str) -> np.ndarray:
             f"[{num_examples}]"
         )
     return label
-
-
-def _top_up_small_shards(parts: list[np.ndarray], min_size: int) -> list[np.ndarray]:
-    """Return `parts` with at least `min_size` examples each.
-
-    A small part is topped up with the last examples of the largest part.
-    """
-    max_heap = [(-len(part), worker) for worker, part in enumerate(parts)]
-    heapq.heapify(max_heap)
-    for worker in range(len(parts)):
-        while (missing := min_size - len(parts[worker])) > 0:
-            negative_size, largest = heapq.heappop(max_heap)
-            if -negative_size != len(parts[largest]):  # outdated entry: the part has changed since
-                continue
-            num_moved = min(missing, -negative_size - min_size)
-            parts[worker] = np.concatenate([parts[worker], parts[largest][-num_moved:]])
-            parts[largest] = parts[largest][:-num_moved]
-            for changed in (worker, largest):
-                heapq.heappush(max_heap, (-len(parts[changed]), changed))
-    return parts

@@ -76,11 +76,8 @@ def as_optax(
             with idle workers is refused too. If the method's arguments fit only your
             own parameters, as fragments chosen by name do, `replicate` and `init` raise
             the error instead. `update` raises it for a state that was made for another
-            number of workers.
-
-    Warns:
-        UserWarning: in `init`, if the method resets `optax.MultiSteps` before it can
-            apply an update. See `Transformation` for the other warnings.
+            number of workers, and `init` if the method would reset `optax.MultiSteps`
+            between two of its updates.
 
     Example:
         >>> import jax.numpy as jnp, optax

@@ -94,12 +94,11 @@ class Stepper:
         start = partial(shardings.call, self._start)
         if self.axis_name is not None:
             tied.refuse_tied(params)
-            self.warn_once("accumulation", idle_training.accumulation_warnings(self.algorithm, params), stacklevel=2)
+            idle_training.refuse_lost_accumulation(self.algorithm, params)
             return jax.jit(start)(params)
 
         self._check_worker_axis(params)
-        reasons = idle_training.accumulation_warnings(self.algorithm, pytrees.row_shapes(params))
-        self.warn_once("accumulation", reasons, stacklevel=2)
+        idle_training.refuse_lost_accumulation(self.algorithm, pytrees.row_shapes(params))
         are_equal = jax.jit(partial(shardings.call, _slips.has_equal_rows))(params)
         if not isinstance(are_equal, Tracer) and not are_equal:  # otherwise the first update notices it
             raise ValueError(_slips.UNEQUAL_ROWS)

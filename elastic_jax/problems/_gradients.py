@@ -21,7 +21,7 @@ _ORACLE_ARGUMENTS = "strategy", "chunk", "num_microbatches", "mesh"
 
 
 def check_batch_size(batch_size: Any, num_examples: int, num_workers: int) -> int | None:
-    """Return `batch_size`, which must be in [1, m/n], or None for full gradients."""
+    """Return `batch_size`, which must be in [1, m], or None for full gradients."""
     if batch_size is None:
         return None
     try:
@@ -36,8 +36,6 @@ def shards_and_oracle(
     loss: Loss, examples: tuple[Any, Any], labels: Any, given: Mapping[str, Any]
 ) -> tuple[Shards, Oracle, int | None]:
     """Split the examples over the workers, and build the oracle that draws from them.
-
-    Every worker gets at least one batch of examples.
 
     Args:
         loss: the loss of a batch.
@@ -55,7 +53,7 @@ def shards_and_oracle(
     elif given["split"] == "by_worker":
         name = getattr(dataset, "name", "the data set")
         raise ValueError(f"{name} does not have owners, which split = 'by_worker' needs. {splits.NAME_OWNERS}")
-    shards = data.shard(examples, labels=labels, min_size=size or 1, **{name: given[name] for name in _SPLIT_ARGUMENTS})
+    shards = data.shard(examples, labels=labels, **{name: given[name] for name in _SPLIT_ARGUMENTS})
     made: Any = oracle(loss, batch_size=size, **{name: given[name] for name in _ORACLE_ARGUMENTS})
     made.keywords["value_and_grad"].shard_sizes = tuple(shards.sizes.tolist())
     return shards, made, size

@@ -28,6 +28,7 @@ from jax import Array
 from elastic_jax import base, data, stacked
 from elastic_jax._core import arguments, descriptions
 from elastic_jax.base import Params, PyTree
+from elastic_jax.data import splits
 from elastic_jax.problems import _gradients, augmentation, flax_modules, normalization, supervised
 
 CALIBRATION_BATCH_SIZE = 256
@@ -101,6 +102,7 @@ def prepare(
     return {"params": params, "batch_stats": normalization.batch_statistics(module, params, inputs)}
 
 
+@splits.by_owners
 @descriptions.problem
 def from_module(
     module: nn.Module,
@@ -109,7 +111,7 @@ def from_module(
     dataset: data.Dataset | None = None,
     batch_size: int | None = 32,
     num_calibration: int = 1024,
-    split: str = "iid",
+    split: str = "auto",
     alpha: float | None = None,
     seed: int = 0,
     strategy: str = "auto",
@@ -140,6 +142,7 @@ def from_module(
             remainder is left out. Every evaluation uses the same examples. Has no
             effect without batch normalisation.
         split: how the examples are split over the workers, see `data.partition`.
+            "auto" is "by_worker" if the data set has owners, and otherwise "iid".
         alpha: the concentration of the Dirichlet split, > 0.
         seed: the random seed of the split and of the choice of calibration examples.
         strategy: how the oracle evaluates the workers, see `oracles.from_loss`.

@@ -24,9 +24,11 @@ from jax import Array
 
 from elastic_jax._core import arguments, descriptions, products
 from elastic_jax.base import Problem, PyTree
+from elastic_jax.data import splits
 from elastic_jax.problems import _gradients, finite_sum, logistic
 
 
+@splits.by_owners
 @descriptions.problem
 def build(
     *,
@@ -35,7 +37,7 @@ def build(
     batch_size: int | None = 1,
     num_examples: int = 256,
     dim: int = 10,
-    split: str = "iid",
+    split: str = "auto",
     alpha: float | None = None,
     seed: int = 0,
     strategy: str = "auto",
@@ -56,8 +58,9 @@ def build(
             the full gradient on all its examples, so σ² = 0.
         num_examples: the number of synthetic examples, >= n.
         dim: the number of synthetic features, >= 1.
-        split: how `data.shard` splits the examples: "iid", "in_order", "by_label" or
-            "dirichlet". The last two use integer targets as labels.
+        split: how the examples are split over the workers, see `data.partition`.
+            "auto" is "by_worker" if the data set has owners, and otherwise "iid".
+            Splits by label need integer targets.
         alpha: the concentration of the Dirichlet split, > 0.
         seed: the random seed of the synthetic data and of the split.
         strategy: how the oracle evaluates the workers, see `oracles.from_loss`.

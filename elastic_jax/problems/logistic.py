@@ -28,9 +28,11 @@ from jax import Array
 
 from elastic_jax._core import arguments, descriptions, products
 from elastic_jax.base import Constants, Params, Problem, PyTree, Shards
+from elastic_jax.data import splits
 from elastic_jax.problems import _gradients, finite_sum
 
 
+@splits.by_owners
 @descriptions.problem
 def build(
     *,
@@ -42,7 +44,7 @@ def build(
     num_examples: int = 256,
     dim: int = 10,
     num_classes: int = 2,
-    split: str = "iid",
+    split: str = "auto",
     alpha: float | None = None,
     seed: int = 0,
     strategy: str = "auto",
@@ -68,6 +70,7 @@ def build(
         dim: the number of synthetic features, >= 1.
         num_classes: the number of synthetic classes, >= 2.
         split: how the examples are split over the workers, see `data.partition`.
+            "auto" is "by_worker" if the data set has owners, and otherwise "iid".
         alpha: the concentration of the Dirichlet split, > 0.
         seed: the random seed of the synthetic data and of the split.
         strategy: how the oracle evaluates the workers, see `oracles.from_loss`.

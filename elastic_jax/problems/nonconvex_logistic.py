@@ -32,12 +32,14 @@ from jax import Array
 
 from elastic_jax._core import arguments, descriptions
 from elastic_jax.base import Problem, PyTree
+from elastic_jax.data import splits
 from elastic_jax.problems import _gradients, finite_sum, logistic
 
 STEEPEST = 3 * math.sqrt(3) / 8
 """The steepest slope of x²/(1 + x²), which is max |2x / (1 + x²)²|."""
 
 
+@splits.by_owners
 @descriptions.problem
 def build(
     *,
@@ -47,7 +49,7 @@ def build(
     batch_size: int | None = 1,
     num_examples: int = 256,
     dim: int = 10,
-    split: str = "iid",
+    split: str = "auto",
     alpha: float | None = None,
     seed: int = 0,
     strategy: str = "auto",
@@ -69,6 +71,7 @@ def build(
         num_examples: the number of synthetic examples, >= n.
         dim: the number of synthetic features, >= 1.
         split: how the examples are split over the workers, see `data.partition`.
+            "auto" is "by_worker" if the data set has owners, and otherwise "iid".
         alpha: the concentration of the Dirichlet split, > 0.
         seed: the random seed of the synthetic data and of the split.
         strategy: how the oracle evaluates the workers, see `oracles.from_loss`.

@@ -27,6 +27,7 @@ from jax import Array
 
 from elastic_jax import base, data
 from elastic_jax._core import arguments, descriptions
+from elastic_jax.data import splits
 from elastic_jax.problems import classification, normalization
 
 
@@ -72,13 +73,14 @@ class ResNet(nn.Module):
         return nn.Dense(self.num_classes)(hidden.mean((1, 2)))
 
 
+@splits.by_owners
 @descriptions.problem
 def build(
     *,
     num_workers: int,
     dataset: data.Dataset | None = None,
     batch_size: int | None = 32,
-    split: str = "iid",
+    split: str = "auto",
     alpha: float | None = None,
     seed: int = 0,
     strategy: str = "auto",
@@ -102,6 +104,7 @@ def build(
         batch_size: the number of examples in one worker's mini-batch, >= 1. None means
             that batches come from the host, see `supervised.build`.
         split: how the examples are split over the workers, see `data.partition`.
+            "auto" is "by_worker" if the data set has owners, and otherwise "iid".
         alpha: the concentration of the Dirichlet split, > 0.
         seed: the random seed of the split.
         strategy: how the oracle evaluates the workers, see `oracles.from_loss`.

@@ -100,6 +100,7 @@ def compile_evaluation(problem: base.Problem, params: Params) -> None:
         _evaluate.lower(params, **problem.evaluate.keywords).compile()
 
 
+@splits.by_owners
 @descriptions.problem
 def build(
     *,
@@ -119,7 +120,7 @@ def build(
     constants: base.Constants | None = None,
     batch_size: int | None = 32,
     block_size: int = BLOCK_SIZE,
-    split: str = "iid",
+    split: str = "auto",
     alpha: float | None = None,
     seed: int = 0,
     strategy: str = "auto",
@@ -183,6 +184,7 @@ def build(
         block_size: the number of examples that `objective` and `evaluate` process at
             once, >= 1. It bounds their memory.
         split: how the examples are split over the workers, see `data.partition`.
+            "auto" is "by_worker" if the data set has owners, and otherwise "iid".
         alpha: the concentration of the Dirichlet split, > 0.
         seed: the random seed of the split.
         strategy: how the oracle evaluates the workers, see `oracles.from_loss`.
@@ -287,7 +289,6 @@ def build(
             labels=labels,
             alpha=alpha,
             seed=seed,
-            min_size=batch_size or 1,
         )
 
     bound = {"prepare": prepare, "calibration": on_device("calibration", calibration), "block_size": block_size}

@@ -188,6 +188,12 @@ def add_objective(
     weightings: dict[str, np.ndarray | None] = {"objective": None}
     if weighting.differ(weights := weighting.weights_of(algorithm)):
         weightings[weighting.METRIC] = weights
+    has_seeds = result.seed_strategy is not None
+    stored = _results.read(run_dir) if processes.num_in(mesh) == 1 else None  # processes must agree on the pass
+    if stored is not None and weightings.keys() <= stored.history.keys() & stored.final.keys():
+        final = {name: stored.final[name][:, 0] if has_seeds else stored.final[name][0, 0] for name in weightings}
+        return _with_final(result, {name: np.asarray(value) for name, value in final.items()})
+
     data = problem.data if mesh is None else devices.place_data(problem.data, mesh)
     models = _results.models_by_seed(result)
 
@@ -203,15 +209,18 @@ def add_objective(
             "to measure its objective"
         ) from None
 
-    has_seeds = result.seed_strategy is not None
-    final = pytrees.stack_on_host(values) if has_seeds else values[0]
-    steps = np.array([result.num_steps], np.int64)
-    rows = {name: (steps, value[..., None]) for name, value in final.items()}
-    result = result._replace(history=result.history | rows, final={**result.final, **final})
+    result = _with_final(result, pytrees.stack_on_host(values) if has_seeds else values[0])
     if processes.writes(mesh):
-        _results.add_rows(run_dir, rows, has_seeds=has_seeds)
+        if "objective" not in _results.read(run_dir).history:
+            _results.add_rows(run_dir, {name: result.history[name] for name in weightings}, has_seeds=has_seeds)
         _results.record_final(run_dir, result, _launch.known_optimal_value(problem))
     return result
+
+
+def _with_final(result: _results.Result, final: dict[str, np.ndarray]) -> _results.Result:
+    steps = np.array([result.num_steps], np.int64)
+    rows = {name: (steps, value[..., None]) for name, value in final.items()}
+    return result._replace(history=result.history | rows, final={**result.final, **final})
 
 
 def _report_share(show: Callable[[float], None], num_done: int, num_seeds: int, share: float) -> None:

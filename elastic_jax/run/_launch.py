@@ -169,9 +169,10 @@ def launch(
     donated = [leaf for leaf in jax.tree.leaves(params) if options.donate_params and isinstance(leaf, Array)]
     starts = starting_points(params, options.key, options.seeds, options.share_schedule)
     param_shapes = pytrees.shapes(starts[0])
+    variant = described or algorithm
+    idle_training.refuse_lost_accumulation(variant, param_shapes)
 
     # 2. lay out
-    variant = described or algorithm
     if master_weights.are_needed(variant, param_shapes):
         algorithm = master_weights.kept(algorithm, param_shapes)
     layout = _lay_out(algorithm, variant, param_shapes, data, points, options)

@@ -438,12 +438,22 @@ def record_divergence(folder: Path | None, divergence: Divergence | None) -> Non
 
 
 def record_final(folder: Path, result: Result, optimal_value: float | None = None) -> None:
-    """Write what `StoredRun.final` and `StoredRun.optimal_value` hold."""
+    """Write what `StoredRun.final` and `StoredRun.optimal_value` hold. Values that were added at this step stay."""
     rows = {name: (np.zeros(1), tree) for name, tree in result.final.items()}
     curves = measurements.of_history(rows, has_seeds=result.seed_strategy is not None)
     values = {name: curve[:, 0].astype(float).tolist() for name, (_, curve) in curves.items()}
+    values = final_at(folder, result.num_steps) | values
     record = {"num_steps": result.num_steps, "values": values, "optimal_value": optimal_value}
     run_folder.write_atomically(folder / FINAL, texts.as_json(record))
+
+
+def final_at(folder: Path, num_steps: int) -> dict[str, Any]:
+    """Return the stored final values as lists [S, entries], if they are those after `num_steps` steps."""
+    try:
+        record = json.loads((folder / FINAL).read_bytes())
+        return dict(record["values"]) if record["num_steps"] == num_steps else {}
+    except (OSError, ValueError, TypeError, KeyError):  # a comparison says that they are missing
+        return {}
 
 
 def add_final(folder: Path, values: Mapping[str, np.ndarray]) -> None:
@@ -455,7 +465,7 @@ def add_final(folder: Path, values: Mapping[str, np.ndarray]) -> None:
 
 
 def add_rows(folder: Path, rows: Mapping[str, tuple[np.ndarray, PyTree]], *, has_seeds: bool) -> None:
-    """Add measurements, as in `Result.history`, to a finished run. Resuming drops them."""
+    """Add measurements, as in `Result.history`, to a finished run. Further steps drop them."""
     measurements.append(folder / run_folder.METRICS, measurements.of_history(rows, has_seeds=has_seeds))
 
 
@@ -467,12 +477,7 @@ def num_measured_steps(curves: Curves) -> int:
 
 def _read_final(folder: Path, curves: Curves) -> dict[str, np.ndarray]:
     """Return the stored final values, unless the run has continued since."""
-    try:
-        record = json.loads((folder / FINAL).read_text(encoding="utf-8"))
-        is_current = record["num_steps"] == num_measured_steps(curves)
-        return {name: np.array(values, float) for name, values in record["values"].items() if is_current}
-    except (OSError, ValueError, TypeError, KeyError):  # a comparison says that they are missing
-        return {}
+    return {name: np.array(values, float) for name, values in final_at(folder, num_measured_steps(curves)).items()}
 
 
 def read(folder: Path | str) -> StoredRun:

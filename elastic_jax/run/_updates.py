@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, NamedTuple
@@ -17,7 +16,7 @@ from elastic_jax import base
 from elastic_jax._core import arguments, opt_states
 from elastic_jax._core.opt_states import OfUpdates
 from elastic_jax._engine.xla import jit_fast_compile
-from elastic_jax._methods.idle_training import RESTARTS, find_counts, typical_count
+from elastic_jax._methods.idle_training import find_counts, typical_count
 from elastic_jax.base import Algorithm, Params, PyTree
 
 
@@ -35,7 +34,8 @@ def num_updates(
     for an outer optimiser.
 
     The function simulates one run. It computes gradients only if the count depends on
-    them, as in AdaSync.
+    them, as in AdaSync. If the method restarts the schedule, the result is the number of
+    updates between two restarts.
 
     Args:
         build: a function `build(optimizer=...)` that returns the algorithm, such as
@@ -46,9 +46,6 @@ def num_updates(
         name: the name of the optimiser's argument in `build`, such as
             "outer_optimizer".
 
-    Warns:
-        UserWarning: the method restarts the schedule. The result is then the number
-            of updates between two restarts.
     """
     num_steps = arguments.integer("num_steps", num_steps, low=1, high=2**31 - 2)
     counter = optax.GradientTransformation(
@@ -65,10 +62,10 @@ def num_updates(
         return find_counts(state, "_Counter"), largest
 
     counts, largest = jax.device_get(jit_fast_compile(simulate)(params, data))
-    if counts and np.all(np.diff(largest) >= 0):
-        return max(1, typical_count(counts, num_steps))
-    warnings.warn(RESTARTS.format(algorithm.name, name), stacklevel=2)
-    return int(np.max(largest if counts else base.hyper_parameters(algorithm).get("local_steps", 1)))
+    if counts:
+        return max(1, typical_count(counts, num_steps)) if np.all(np.diff(largest) >= 0) else int(np.max(largest))
+    bound = base.hyper_parameters(algorithm)  # the state keeps no optimiser
+    return int(np.max(bound["local_steps"])) if bound.get("restarts_schedules") else num_steps
 
 
 def with_num_updates(

@@ -51,7 +51,6 @@ def split(network: Network, alphas: Sequence[float], *, num_seeds: int, seed: in
         targets,
         alphas,
         num_workers=network.problem.num_workers,
-        min_size=network.batch_size,
         num_seeds=num_seeds,
         seed=seed,
     )

@@ -58,7 +58,6 @@ def build(
     alphas: Sequence[float],
     *,
     num_workers: int,
-    min_size: int,
     num_seeds: int,
     seed: int,
 ) -> dict[float, Splits]:
@@ -72,7 +71,6 @@ def build(
             labels=labels,
             alpha=None if alpha == IID else alpha,
             seed=seed + number,
-            min_size=min_size,
         )
 
     partitions = {alpha: [partition(alpha, number) for number in range(num_seeds)] for alpha in alphas}
@@ -92,7 +90,6 @@ def regression(config: Any, alphas: Sequence[float], batch_size: int) -> tuple[b
         loaded.targets,
         alphas,
         num_workers=config.num_workers,
-        min_size=batch_size,
         num_seeds=num_seeds,
         seed=config.seed,
     )

@@ -17,7 +17,7 @@ the age of the parameters that were read.
 Global parameters: x_t is stored at the server.
 
 Optimiser: each worker has an inner optimiser, which is reset at the start of every job.
-The server has the outer optimiser.
+Its schedules count the server's updates t. The server has the outer optimiser.
 
 Limit: with one worker, H = 1 and an outer SGD of step size 1, this is SGD. With H = 1
 and a = 0, it is K-batch-async SGD.
@@ -112,6 +112,7 @@ def step(
     link: links.Link,
     local_steps: int | tuple[int, ...],
     staleness_exponent: float,
+    restarts_schedules: bool,
 ) -> tuple[State, Info]:
     """Make one update, following the module's equations in order."""
     keys = base.split_key(key)
@@ -126,6 +127,8 @@ def step(
     # compute, H times: g_k^q = g_{i_k}(y_k^q, ξ_k^q), u_k^q = -α g_k^q, y_k^{q+1} = y_k^q + u_k^q
     def local_step(slots: Any, views: PyTree, opt_states: PyTree) -> tuple[PyTree, ...]:
         losses, grads = schedules.gradients(oracle, keys.samples, schedule, slots, views, data)
+        if not restarts_schedules:
+            opt_states = stacked.at_step(opt_states, t, optimizer, params)
         return losses, grads, *stacked.update_optimizers(optimizer, grads, opt_states, views, losses)
 
     jobs = _take_steps(local_step, local_steps, done, starts, stacked.init_optimizers(optimizer, starts, keys.samples))
@@ -250,6 +253,7 @@ def build(
     clock: clocks.Clock | None = None,
     link: links.Link | None = None,
     members: MemberModel | None = None,
+    restarts_schedules: bool = False,
 ) -> Algorithm:
     """FedBuff with n workers; each update of the server is a step.
 
@@ -260,7 +264,7 @@ def build(
         num_workers: the number of workers, n >= 1. All workers that are present compute
             all the time.
         step_size: the step size α > 0 of the workers' plain SGD, a float or an optax
-            schedule over the steps of a job, in parameter / gradient units; default
+            schedule over the server's updates, in parameter / gradient units; default
             0.1.
         optimizer: an optax optimiser that the workers use instead of plain SGD.
         outer_optimizer: an optax optimiser that the server applies to Δ; default plain
@@ -280,6 +284,8 @@ def build(
         members: a model from `members` that says which workers are present in each
             step. By default, all workers are always present. The job of a worker that
             leaves is lost.
+        restarts_schedules: whether the workers' schedules count the steps of a job, and
+            so begin again with each.
 
     Raises:
         TypeError, ValueError: an argument is invalid. The message names the argument,
@@ -323,11 +329,15 @@ def build(
         staleness_exponent=staleness_exponent,
         step_size=size,
         is_plain=is_plain,
+        restarts_schedules=arguments.flag("restarts_schedules", restarts_schedules),
         asked={"num_awaited": schedule.num_awaited, "clock": clock, "members": members},
     )
 
 
 SGD_LIMIT: Mapping[str, Any] = {"num_workers": 1}
+
+CORRECTED: Mapping[str, Any] = {"restarts_schedules": True}
+"""In runs that were stored without this argument, each job began the schedules again."""
 
 ROUTE = routes.scheduled.on("schedule_state")
 INVARIANTS = (

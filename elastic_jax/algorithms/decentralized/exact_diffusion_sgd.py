@@ -98,6 +98,7 @@ def step(
     period: int,
     first_exchange: int | None = None,
     num_workers: int,
+    follows_schedule: bool,
 ) -> tuple[State, Info]:
     """Take a local step on all n workers, and mix if a mixing is due.
 
@@ -105,7 +106,10 @@ def step(
     """
     key_samples = base.split_key(key).samples
     workers = jnp.arange(num_workers, dtype=jnp.int32)
-    size = duals.step_size_now(step_size, state.num_steps)
+    alpha = duals.step_size_of(
+        step_size, optimizer, state.opt_states, stacked.first(state.local_params), follows_schedule
+    )
+    size = duals.step_size_now(alpha, state.num_steps)
 
     # read: v^i = x^i
     views = state.local_params
@@ -117,7 +121,7 @@ def step(
     # communicate: y = W y and π = π + (y - W y)/(α H) if t + 1 is a multiple of H, with messages y
     is_due = timetables.is_due(state.num_steps + 1, period, first_exchange)
     sent = views if combine_first else duals.corrected(views, updates, state.duals, size)
-    round_step_size = partial(duals.step_size_of_round, step_size, state.num_steps, period, first_exchange)
+    round_step_size = partial(duals.step_size_of_round, alpha, state.num_steps, period, first_exchange)
     mix = partial(_mix, topology=topology, step_size=round_step_size)
     local_params, new_duals = stacked.if_due(is_due, mix, timetables.skip, sent, state.duals)
 
@@ -181,6 +185,7 @@ def build(
     combine_first: bool = False,
     period: int = 1,
     first_exchange: int | None = None,
+    follows_schedule: bool = True,
 ) -> Algorithm:
     """Build exact diffusion with n workers.
 
@@ -202,6 +207,8 @@ def build(
             correction also takes smaller steps.
         first_exchange: the step T >= 1 after which the first exchange happens; default
             H. The other exchanges follow every H steps.
+        follows_schedule: whether the corrections follow a schedule inside `optimizer`.
+            Otherwise a change of its step size throws x off the optimum.
 
     Raises:
         TypeError, ValueError: if an argument is invalid. The message names the
@@ -234,6 +241,7 @@ def build(
         combine_first=arguments.flag("combine_first", combine_first),
         period=arguments.positive_integer("period", period),
         first_exchange=timetables.check(first_exchange),
+        follows_schedule=arguments.flag("follows_schedule", follows_schedule),
         step_size=size,
         asked={"topology": topology, "is_lazy": is_lazy},
     )
@@ -248,6 +256,9 @@ INVARIANTS = (
     invariants.same_mean("duals", text="Σ_i π^i = 0"),
     invariants.optimizer_states("opt_states"),
 )
+
+CORRECTED: Mapping[str, Any] = {"follows_schedule": False}
+"""Runs that were stored without this argument ignored a schedule inside `optimizer`."""
 
 EXACT: tuple[Mapping[str, Any], ...] = ({}, {"combine_first": True}, {"period": 3})
 """Arguments with which exact gradients lead to the optimum, even on non-IID data."""

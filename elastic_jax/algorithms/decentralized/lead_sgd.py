@@ -101,11 +101,15 @@ def step(
     consensus_step_size: float | None,
     reference_step_size: float | None,
     num_workers: int,
+    follows_schedule: bool,
 ) -> tuple[State, Info]:
     """Take one step on all n workers, following the module's equations in order."""
     _, key_samples, key_messages = base.split_key(key)
     workers = jnp.arange(num_workers, dtype=jnp.int32)
-    size = duals.step_size_now(step_size, state.num_steps)
+    alpha = duals.step_size_of(
+        step_size, optimizer, state.opt_states, stacked.first(state.local_params), follows_schedule
+    )
+    size = duals.step_size_now(alpha, state.num_steps)
     params = stacked.first(state.local_params)
     gamma, eta = _step_sizes(consensus_step_size, reference_step_size, compressor, params)
 
@@ -184,6 +188,7 @@ def build(
     compressor: compressors.Compressor | None = None,
     consensus_step_size: float | None = None,
     reference_step_size: float | None = None,
+    follows_schedule: bool = True,
 ) -> Algorithm:
     """Build LEAD with n workers.
 
@@ -206,6 +211,8 @@ def build(
             ω = 45 needed a smaller value.
         reference_step_size: the step size η of the references, in (0, 1]. The default
             is 1/(1 + ω) for an unbiased C, and 1 for a contraction.
+        follows_schedule: whether the corrections follow a schedule inside `optimizer`.
+            Otherwise a change of its step size throws x off the optimum.
 
     Raises:
         TypeError, ValueError: if an argument is invalid. The message names the
@@ -243,6 +250,7 @@ def build(
         compressor=compressors.check(compressor),
         consensus_step_size=consensus_step_size,
         reference_step_size=reference_step_size,
+        follows_schedule=arguments.flag("follows_schedule", follows_schedule),
         step_size=size,
     )
     return worker_optimizers.check_fixed_point(algorithm, optimizer)
@@ -259,6 +267,9 @@ INVARIANTS = (
     invariants.same_mean("duals", text="Σ_i π^i = 0"),
     invariants.optimizer_states("opt_states"),
 )
+
+CORRECTED: Mapping[str, Any] = {"follows_schedule": False}
+"""Runs that were stored without this argument ignored a schedule inside `optimizer`."""
 
 EXACT: tuple[Mapping[str, Any], ...] = ({}, {"compressor": compressors.qsgd(2)}, {"compressor": compressors.top_k(0.5)})
 """Arguments with which exact gradients lead to the optimum, even on non-IID data."""

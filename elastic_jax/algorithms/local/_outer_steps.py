@@ -36,7 +36,14 @@ def server_step(step: Step, *, period: int, first_exchange: int | None, server_o
 
 @route("round_start", "controls", "mean_control")
 def corrected_round(
-    step: Step, *, step_size: Any, period: int, first_exchange: int | None, server_step_size: float
+    step: Step,
+    *,
+    step_size: Any,
+    optimizer: Any,
+    follows_schedule: bool,
+    period: int,
+    first_exchange: int | None,
+    server_step_size: float,
 ) -> Flow:
     """Participants take corrected steps, and the server moves towards their mean.
 
@@ -46,7 +53,8 @@ def corrected_round(
     state = step.state
     controls = stacked.take_rows(state.controls, step.info.workers)
     correction = stacked.subtract(stacked.worker_mean(controls), state.mean_control)
-    shift = stacked.scale(duals.step_size_now(step_size, step.num_steps), correction)
+    alpha = duals.step_size_of(step_size, optimizer, state.opt_states, step.params, follows_schedule)
+    shift = duals.times(duals.step_size_now(alpha, step.num_steps), correction)
     unshifted = stacked.add(step.params, stacked.worker_mean(step.updates))
     change = stacked.subtract(stacked.add(unshifted, shift), state.round_start)
     z = stacked.add(state.round_start, stacked.scale(server_step_size, change))

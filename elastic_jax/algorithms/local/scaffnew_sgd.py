@@ -81,6 +81,7 @@ def step(
     step_size: StepSize | None,
     mean_period: float,
     num_workers: int,
+    follows_schedule: bool,
 ) -> tuple[State, Info]:
     """Take one local step on all n workers, and average with probability 1/H.
 
@@ -88,7 +89,10 @@ def step(
     """
     key_schedule, key_samples, _ = base.split_key(key)
     workers = jnp.arange(num_workers, dtype=jnp.int32)
-    size = duals.step_size_now(step_size, state.num_steps)
+    alpha = duals.step_size_of(
+        step_size, optimizer, state.opt_states, stacked.first(state.local_params), follows_schedule
+    )
+    size = duals.step_size_now(alpha, state.num_steps)
 
     # read: v^i = x^i
     views = state.local_params
@@ -100,7 +104,7 @@ def step(
 
     # communicate: x^i = (1/n) Σ_j y^j and π^i = π^i + (y^i - x^i)/(α H), with probability 1/H
     is_due = jax.random.bernoulli(key_schedule, 1.0 / mean_period)
-    average = partial(_average, step_size=size * mean_period)
+    average = partial(_average, step_size=jax.tree.map(lambda size: size * mean_period, size))
     local_params, new_duals = stacked.if_due(is_due, average, timetables.skip, corrected_params, state.duals)
 
     # apply
@@ -138,6 +142,7 @@ def build(
     step_size: StepSize | None = None,
     optimizer: optax.GradientTransformation | None = None,
     mean_period: float = 8.0,
+    follows_schedule: bool = True,
 ) -> Algorithm:
     """Build Scaffnew with n workers.
 
@@ -152,6 +157,8 @@ def build(
             gives a warning.
         mean_period: the mean number of steps H >= 1 between averagings. Each step ends
             in an averaging with probability 1/H.
+        follows_schedule: whether the corrections follow a schedule inside `optimizer`.
+            Otherwise a change of its step size throws x off the optimum.
 
     Raises:
         TypeError, ValueError: an argument is invalid. The message names the argument,
@@ -177,6 +184,7 @@ def build(
         num_workers=num_workers,
         optimizer=optimizer,
         mean_period=arguments.real("mean_period", mean_period, low=1.0),
+        follows_schedule=arguments.flag("follows_schedule", follows_schedule),
         step_size=size,
     )
     return worker_optimizers.check_fixed_point(algorithm, optimizer)
@@ -189,6 +197,9 @@ INVARIANTS = (
     invariants.same_mean("duals", text="Σ_i π^i = 0"),
     invariants.optimizer_states("opt_states"),
 )
+
+CORRECTED: Mapping[str, Any] = {"follows_schedule": False}
+"""Runs that were stored without this argument ignored a schedule inside `optimizer`."""
 
 EXACT: tuple[Mapping[str, Any], ...] = ({"mean_period": 4.0},)
 """Arguments with which exact gradients lead to the optimum on heterogeneous data."""

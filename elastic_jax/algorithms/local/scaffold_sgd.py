@@ -123,6 +123,7 @@ def step(
     num_sampled: int,
     server_step_size: float,
     num_workers: int,
+    follows_schedule: bool,
 ) -> tuple[State, Info]:
     """Take one local step on the c participants, and the server's step if a round ends.
 
@@ -132,6 +133,7 @@ def step(
     workers = state.participants
     is_due = timetables.is_due(state.num_steps + 1, period, first_exchange)
     rows = None if num_sampled == num_workers else workers
+    alpha = duals.step_size_of(step_size, optimizer, state.opt_states, state.round_start, follows_schedule)
 
     # read: v^i = x^i
     views = state.local_params
@@ -143,15 +145,15 @@ def step(
     updates, own_states = stacked.update_optimizers(optimizer, grads, own_states, views, losses)
     own_controls = stacked.take_rows(state.controls, rows)
     differences = _subtract_from_rows(own_controls, state.mean_control)
-    corrections = stacked.scale(duals.step_size_now(step_size, state.num_steps), differences)
+    corrections = duals.times(duals.step_size_now(alpha, state.num_steps), differences)
     stepped_params = stacked.add(stacked.add(views, updates), corrections)
 
     # communicate, every H steps: x^i = z = z + ε mean(y^i - z), q^i = q^i - q + (z - y^i)/(α H), q = mean(q^i)
     def serve() -> tuple[PyTree, ...]:
         changes = _subtract_from_rows(*stacked.wide((stepped_params, state.round_start)))
         z = stacked.add(state.round_start, stacked.scale(server_step_size, stacked.worker_mean(changes)))
-        size = duals.step_size_of_round(step_size, state.num_steps, period, first_exchange)
-        new_controls = stacked.subtract(differences, stacked.scale(1.0 / size, changes))
+        size = duals.step_size_of_round(alpha, state.num_steps, period, first_exchange)
+        new_controls = stacked.subtract(differences, duals.over(changes, size))
         mean_change = stacked.worker_mean(stacked.subtract(new_controls, own_controls))
         mean = stacked.add(state.mean_control, stacked.scale(num_sampled / num_workers, mean_change))
         drawn = mixings.draw_participants(keys.schedule, num_sampled=num_sampled, num_workers=num_workers)
@@ -226,6 +228,7 @@ def build(
     first_exchange: int | None = None,
     num_sampled: int | None = None,
     server_step_size: float = 1.0,
+    follows_schedule: bool = True,
 ) -> Algorithm:
     """Build SCAFFOLD with n workers, of which c participate in each round.
 
@@ -244,6 +247,8 @@ def build(
         num_sampled: the number of participants c in [1, n] per round. Default all
             workers.
         server_step_size: the server's step size ε > 0.
+        follows_schedule: whether the corrections follow a schedule inside `optimizer`.
+            Otherwise a change of its step size throws x off the optimum.
 
     Raises:
         TypeError, ValueError: an argument is invalid. The message names the argument,
@@ -277,6 +282,7 @@ def build(
         first_exchange=timetables.check(first_exchange),
         num_sampled=arguments.integer("num_sampled", num_sampled, low=1, high=num_workers),
         server_step_size=arguments.positive_real("server_step_size", server_step_size),
+        follows_schedule=arguments.flag("follows_schedule", follows_schedule),
         step_size=size,
         communication=base.Communication("server"),
         extra_traffic=_EXTRA_TRAFFIC if num_sampled < num_workers else None,
@@ -293,6 +299,9 @@ INVARIANTS = (
     _outer_steps.corrected_round.on("round_start", "controls", "mean_control"),
     invariants.carried_states("opt_states"),
 )
+
+CORRECTED: Mapping[str, Any] = {"follows_schedule": False}
+"""Runs that were stored without this argument ignored a schedule inside `optimizer`."""
 
 EXACT: tuple[Mapping[str, Any], ...] = ({"period": 4}, {"period": 4, "num_sampled": 2})
 """Arguments with which exact gradients lead to the optimum on heterogeneous data."""

@@ -267,7 +267,7 @@ def _penalty(num_steps: Array, step_size: StepSize | None, penalty: float | None
     if penalty is not None:
         return penalty
     assert callable(step_size)
-    return 1.0 / step_size(num_steps)
+    return 1.0 / jnp.maximum(step_size(num_steps), 1e-12)  # schedules begin or end at 0
 
 
 def _adaptive_step_sizes(

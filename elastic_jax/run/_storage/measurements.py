@@ -13,7 +13,7 @@ import json
 import os
 import zlib
 from array import array
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import chain, takewhile
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias, cast
@@ -208,6 +208,8 @@ class History:
             rows[: np.count_nonzero(span.keeps(rows["step"], column.every))]
             for rows, column in zip(stored, columns.values(), strict=True)
         ]
+        if span.done > span.last and _has_only_other_rows(path, mark.size, columns):
+            self._writes = False  # a finished run keeps the rows that `append` has added
         if self._writes:
             os.truncate(path, mark.size)
             if tuple(map(len, resumed_rows)) != mark.counts:
@@ -388,6 +390,14 @@ def of_file(path: Path, *, start: int = 0) -> Curves:
         order = np.lexsort(indices.T[[2, 0, 1]])  # by seed, then step, then entry
         curves[label] = steps[is_whole], numbers[order].reshape(num_seeds, -1, num_entries)
     return curves
+
+
+def _has_only_other_rows(path: Path, start: int, labels: Iterable[str]) -> bool:
+    """Return whether a file has rows from byte `start` on, and none is of these metrics."""
+    with path.open("rb") as file:
+        file.seek(start)
+        tail = file.read(2**16).decode()  # further rows are few, and come first
+    return tail.endswith("\n") and not any(f",{label}," in tail for label in labels)
 
 
 def append(path: Path, curves: Curves) -> None:

@@ -233,6 +233,8 @@ def _check_same_config(
     for setting, way_on in _WITHOUT_SETTING.items():
         if any(line.startswith(setting) for line in mismatches) and not stored["run"].get(setting):
             lines += f"\n{way_on}"
+    if any(line.startswith("data") for line in mismatches) and _may_be_filled(stored):
+        lines += "\nIts short shards may have been filled from the largest; only version 0.6.0 can finish such a run"
     if _rounds_alike(stored["environment"], record["environment"]) or not all(map(CHECKSUM.search, mismatches)):
         raise ConfigMismatch(
             f"{folder} holds a run with another configuration; use another folder, or the old settings:\n  {lines}"
@@ -240,6 +242,13 @@ def _check_same_config(
     _warn(
         f"{folder} was started on another machine or with other versions, and these arrays are not bit for bit the "
         f"same as then; make sure that only rounding differs:\n  {lines}"
+    )
+
+
+def _may_be_filled(stored: Mapping[str, Any]) -> bool:
+    """Return whether a record is of a version that moved examples after the draw, and of such a split."""
+    return (
+        LOSS_VALUES not in stored and re.search(r"\b(dirichlet|two_classes)\b", json.dumps(stored["run"])) is not None
     )
 
 

@@ -1,5 +1,6 @@
 """Every statement of the theory holds, and notices every bug that is planted for it."""
 
+import faulthandler
 import functools
 import html
 import json
@@ -366,6 +367,7 @@ def test_prove_reports_what_it_found():
 @pytest.mark.proofs
 def test_the_page_has_every_statement(outcome_of, tmp_path):
     """It is written to $PROOF_PAGE, where the site finds it."""
+    faulthandler.cancel_dump_traceback_later()  # if it comes first, it waits for all proofs
     path = Path(os.environ.get("PROOF_PAGE", tmp_path / "proofs.html"))
     outcomes = [outcome_of(id) for id in reversed(STATEMENTS)][::-1]  # another process may still work from the front
     page.write(outcomes, path, seconds=sum(each.seconds for each in outcomes))
