@@ -1030,11 +1030,11 @@ def _choose_duration_column(
     Another matching heading is preferred if the first holds that heading's running
     total.
     """
-    table.find(ranks, times, warn=False)
+    table.find(ranks, times, is_trial=True)
     for name in times.matching_headings(table.headings)[1:]:
         candidate = times._replace(names=(name, *times.names))
         with contextlib.suppress(ValueError):  # a column that is not read may hold anything
-            block = next(table.blocks(table.find(ranks, times._replace(low=0), candidate, warn=False)))
+            block = next(table.blocks(table.find(ranks, times._replace(low=0), candidate, is_trial=True)))
             workers, totals, steps = np.stack(block)[:, np.argsort(block[0], kind="stable")]
             changes, steps = np.stack([np.diff(totals), steps[1:]])[:, np.diff(workers) == 0]
             if _is_rising(changes, 1) and changes.clip(0).sum() >= 0.8 * steps.sum():  # totals may be rounded

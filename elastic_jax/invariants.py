@@ -9,8 +9,8 @@ properties of all variants. A variant with nothing to add declares `INVARIANTS =
 
 The checks are never chosen by the name of a field or an argument. Either a declaration
 gives the name, or a field is found by its annotation, such as `Unmixed[...]`, and a
-part by its type. A name that the variant does not have breaks a law, and a run warns
-of it.
+part by its type. A name that the variant does not have breaks a law, and a checked run
+is refused.
 
 The tuple can also hold equations for fields that the variant's route leaves out, such
 as `routes.outer_step`. Write such equations like a route, but without accounts.

@@ -29,7 +29,6 @@ import contextlib
 import math
 import os
 import re
-import warnings
 from collections.abc import Callable
 from datetime import UTC, datetime
 from functools import partial
@@ -157,11 +156,9 @@ def from_csv(path: str | os.PathLike[str], *, num_workers: int, step_seconds: fl
     seconds = arguments.positive_real("step_seconds", step_seconds)
     workers, starts, ends = _read_sessions(path, n)
     if starts.min() >= DAYS[0] and starts.max() <= DAYS[1] and np.any(starts % 1):
-        warnings.warn(
-            f"{path}: start = {starts[starts % 1 > 0][0]:.10g} is read as seconds. If a spreadsheet wrote it for a "
-            "date, give the cells a format such as 2025-01-31 12:00:00, and save the file again",
-            UserWarning,
-            stacklevel=2,
+        raise ValueError(
+            f"{path}: start = {starts[starts % 1 > 0][0]:.10g} could be seconds, or a spreadsheet's number for a date. "
+            "Give dates a format such as 2025-01-31 12:00:00, or count seconds from the first start"
         )
 
     # Convert seconds to steps in place, since a log may be large.

@@ -260,28 +260,24 @@ class Recorder:
         return hashlib.blake2b(row[:size].tobytes(), digest_size=8).hexdigest()
 
     def _append(self, content: bytes) -> None:
-        kept = None
         if not self._has_file:
-            kept = self._keep_earlier_file()
+            self._keep_earlier_file()
             content = _as_line(self._header) + content
         with self._path.open("ab") as file:
             file.write(content)
         self._has_file = True
-        if kept:
-            warnings.warn(f"{self._path} had an earlier recording, which is kept as {kept.name}.", stacklevel=5)
 
-    def _keep_earlier_file(self) -> Path | None:
-        """Rename the file of an earlier job, and return its new path. A recorder that still writes it follows."""
+    def _keep_earlier_file(self) -> None:
+        """Rename the file of an earlier job. A recorder that still writes it follows."""
         earlier = _WRITERS.get(self._path)
         _WRITERS[self._path] = self
         if not self._path.exists():
-            return None
+            return
         suffixes = (path.suffix[1:] for path in self._path.parent.glob(f"{self._path.name}.*"))
         number = 1 + max((int(suffix) for suffix in suffixes if suffix.isdecimal()), default=0)
         kept = self._path.rename(f"{self._path}.{number}")
         if earlier:
             earlier._path = kept
-        return kept
 
 
 class _Watcher:

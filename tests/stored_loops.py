@@ -4,7 +4,7 @@
     PYTHONPATH=../released python tests/stored_loops.py tests/stored/loops_COMMIT.tar.xz
 
 `states/` has states of `as_optax` and `checked`, saved by flax and by orbax, with the results to which that version
-continued them. Both libraries restore without us, so a state cannot be converted: its tree has to stay as it is.
+continued them. Both libraries restore without us, so a state whose tree has changed needs `own_loop.upgraded`.
 `recordings/` has folders of `Recorder`, with that version's findings. Add new cases, but do not change stored ones.
 `--only-recordings`, after the archive's name, leaves the states out.
 """

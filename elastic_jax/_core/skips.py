@@ -166,7 +166,8 @@ def _keeps_gradients(step: Any, key: Array, state: PyTree, data: PyTree) -> bool
             return jnp.zeros(workers.shape, jnp.float32), grads
 
         deaf = optax.GradientTransformationExtraArgs(step.keywords["optimizer"].init, ignore)
-        return step(key, state, data, oracle=oracle, optimizer=deaf)[0]
+        any_order = {"leaf_order": "names"} if "leaf_order" in step.keywords else {}  # this oracle has no layers
+        return step(key, state, data, oracle=oracle, optimizer=deaf, **any_order)[0]
 
     with warnings.catch_warnings(action="ignore"):  # the real step gives them
         program = jax.make_jaxpr(new_state)(jax.ShapeDtypeStruct((), jnp.float32), key, state, data)

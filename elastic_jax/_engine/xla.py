@@ -6,7 +6,6 @@ JAX does not guarantee these options, so an option that XLA does not know is lef
 import functools
 import os
 import shlex
-import warnings
 from collections.abc import Callable, Mapping
 from importlib import metadata
 from pathlib import Path
@@ -118,10 +117,7 @@ def in_place_options() -> dict[str, Any]:
 
 @functools.cache
 def keeps_order(options: tuple[tuple[str, Any], ...]) -> bool:
-    """Return whether a small loop still reads the old value that a step overwrites.
-
-    If it does not, issue a warning.
-    """
+    """Return whether a small loop still reads the old value that a step overwrites."""
 
     def step(t: Any, carry: Any) -> Any:
         old, total = carry
@@ -131,14 +127,7 @@ def keeps_order(options: tuple[tuple[str, Any], ...]) -> bool:
     steps = jax.jit(lambda carry, n: lax.fori_loop(0, n, step, carry), donate_argnums=0, compiler_options=dict(options))
     start = jax.device_put((np.zeros(3, np.float32), np.float32(0)))
     with not_intercepted():  # also in a dry run
-        is_right = bool(steps(start, 4)[1] == 1 + 2 + 3 + 4)
-    if not is_right:
-        warnings.warn(
-            f"XLA of JAX {jax.__version__} cannot safely write tables in place, so some steps copy them and are slower",
-            RuntimeWarning,
-            stacklevel=1,
-        )
-    return is_right
+        return bool(steps(start, 4)[1] == 1 + 2 + 3 + 4)
 
 
 def with_users_flags(options: Mapping[str, Any]) -> dict[str, Any]:

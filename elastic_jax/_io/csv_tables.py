@@ -20,7 +20,6 @@ import itertools
 import math
 import os
 import re
-import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -157,10 +156,11 @@ class Table:
                     break
         return header
 
-    def find(self, *columns: Column, warn: bool = True) -> list[Column]:
+    def find(self, *columns: Column, is_trial: bool = False) -> list[Column]:
         """Return the columns with their places and units filled in.
 
-        Optional columns that are missing are left out.
+        Optional columns that are missing are left out. With `is_trial`, the first of several
+        headings that name a column exactly is taken.
         """
         needed = [column for column in columns if not column.is_optional]
         partial_matches = (self.locate(column) for column in needed)
@@ -188,8 +188,8 @@ class Table:
                 raise ValueError(f"{location}: the heading {name!r} appears twice; it must appear once")
             if len(names) > 1 and name not in column.names:
                 raise ValueError(f"{ambiguity}; rename the one to read to {' or '.join(map(repr, column.names))}")
-            if len(names) > 1 and warn:
-                warnings.warn(f"{ambiguity}; {name!r} is read. Rename those that are not meant", stacklevel=3)
+            if len({*names} & {*column.names}) > 1 and not is_trial:
+                raise ValueError(f"{ambiguity}; rename those that are not meant")
             if column.units and re.fullmatch(f"({column.aliases})s?", name):
                 suffixes = ", ".join(f"_{unit}" for unit in column.units)
                 raise ValueError(

@@ -12,7 +12,6 @@ has two times. The reader takes the first, which is the out-of-place time.
 
 import math
 import re
-import warnings
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, field
@@ -149,10 +148,9 @@ def _num_ranks(path: Path, table: _Table, num_workers: int | None) -> int:
     low, high = table.ratio()
     if (listed := table.num_listed()) is not None:
         if not low - _SLACK <= 2 - 2 / listed <= high + _SLACK:
-            warnings.warn(
+            raise ValueError(
                 f"{path} lists {listed} ranks, but its busbw is {(low + high) / 2:.3g} times its algbw, not "
-                f"{2 - 2 / listed:.3g}; if the list is incomplete, delete it",
-                stacklevel=2,
+                f"{2 - 2 / listed:.3g}; if the list is incomplete, delete it"
             )
         return listed
 

@@ -11,11 +11,9 @@ from __future__ import annotations
 import difflib
 import inspect
 import sys
-import warnings
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
-from weakref import WeakSet
 
 from elastic_jax import base
 from elastic_jax._core import arguments
@@ -37,8 +35,6 @@ KEYWORD = "argument of `build`"
 
 Uses = Iterator[tuple[str, str, Any]]
 """Triples of a declaration, the kind of name that it needs, and the name."""
-
-_WARNED: WeakSet[Any] = WeakSet()
 
 
 @dataclass(frozen=True)
@@ -162,11 +158,10 @@ def find_mistakes(algorithm: Algorithm, state: Any = None) -> list[str]:
     return list(dict.fromkeys(mistakes))
 
 
-def warn_of_mistakes(algorithm: Algorithm, state: Any = None) -> None:
-    """Warn of the mistakes that `find_mistakes` returns, once for each algorithm."""
-    if (mistakes := find_mistakes(algorithm, state)) and algorithm.step not in _WARNED:
-        _WARNED.add(algorithm.step)
-        warnings.warn(f"{' '.join(mistakes)} Checks that need this are switched off.", UserWarning, stacklevel=1)
+def refuse_mistakes(algorithm: Algorithm, state: Any = None) -> None:
+    """Raise a `ValueError` with the mistakes that `find_mistakes` returns."""
+    if mistakes := find_mistakes(algorithm, state):
+        raise ValueError(f"{' '.join(mistakes)} The checks that need this cannot be made.")
 
 
 def _entries(declared: Any) -> tuple[Any, ...]:

@@ -9,7 +9,6 @@ arrays keep the user's order either way.
 from __future__ import annotations
 
 import itertools
-import warnings
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -25,7 +24,7 @@ from elastic_jax.barriers import Barrier
 from elastic_jax.base import Oracle, Params, PyTree
 
 ORDERS = ("forward", "names")
-GUESSED = "the order of the layers is guessed from their names"
+GUESSED = "the order of the layers could only be guessed from their names"
 MAX_NAMES_SHOWN = 8
 """The largest number of module names that a warning lists."""
 
@@ -50,7 +49,8 @@ def ranks(oracle: Oracle | None, params: Params, data: PyTree = None) -> Sequenc
 def order(oracle: Oracle | None, params: Params, data: PyTree, leaf_order: str) -> list[int]:
     """Return the indices of the leaves, from the first layer to the last.
 
-    The function warns if it has to guess the order of the modules.
+    Raises:
+        ValueError: the order of the modules would have to be guessed.
     """
     keys = paths(params)
     leaf_ranks = None if leaf_order == "names" else ranks(oracle, params, data)
@@ -62,12 +62,9 @@ def order(oracle: Oracle | None, params: Params, data: PyTree, leaf_order: str) 
         for path, next_path in itertools.pairwise(keys)
     ):
         modules = [module(path) for path in keys]
-        warnings.warn(
-            f"{GUESSED}, since the oracle does not show its forward pass: {format_names(modules)}. "
-            "If that is right, pass "
-            "leaf_order='names'; otherwise use oracles.from_loss, or a list of arrays as parameters",
-            UserWarning,
-            stacklevel=1,
+        raise ValueError(
+            f"{GUESSED}, since the oracle does not show its forward pass: {format_names(modules)}. If that is right, "
+            "pass leaf_order='names'; otherwise use oracles.from_loss, or a list of arrays as parameters"
         )
     return list(range(len(keys)))
 

@@ -13,7 +13,6 @@ from __future__ import annotations
 import itertools
 import math
 import re
-import warnings
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, TypeAlias
@@ -136,7 +135,7 @@ def _of_layers(params: Params, *, num_stages: int, leaf_order: str, oracle: Orac
         _cut_by_names(paths, shapes, num_stages) if ranks is None else _cut_by_ranks(keys, shapes, num_stages, ranks)
     )
     if leaf_order == "forward":
-        _warn_if_order_guessed(keys, stages, ranks or [0] * len(keys))
+        _refuse_guessed_order(keys, stages, ranks or [0] * len(keys))
     return treedef.unflatten([num_stages - 1 - stage for stage in stages])
 
 
@@ -157,8 +156,8 @@ def _cut_by_ranks(keys: list[Any], shapes: list[tuple[int, ...]], num_stages: in
     return [int(stages[owners[leaf]]) for leaf in range(len(keys))]
 
 
-def _warn_if_order_guessed(keys: list[Any], stages: list[int], ranks: Sequence[int]) -> None:
-    """Warn if nothing but their names has put two leaves into different stages."""
+def _refuse_guessed_order(keys: list[Any], stages: list[int], ranks: Sequence[int]) -> None:
+    """Raise a `ValueError` if nothing but their names has put two leaves into different stages."""
     order = sorted(range(len(keys)), key=lambda leaf: (ranks[leaf], stages[leaf]))
     if any(
         ranks[one] == ranks[other]
@@ -171,11 +170,9 @@ def _warn_if_order_guessed(keys: list[Any], stages: list[int], ranks: Sequence[i
             modules = list(map(layers.format_path, keys))
         names = {stage: [modules[leaf] for leaf in order if stages[leaf] == stage] for stage in stages}
         summary = "; ".join(f"stage {stage}: {layers.format_names(names[stage])}" for stage in sorted(names))
-        warnings.warn(
+        raise ValueError(
             f"{layers.GUESSED}, since the forward pass cannot be read from the oracle: {summary}. Give leaf_stages, "
-            "or leaf_order='names' if this is right",
-            UserWarning,
-            stacklevel=1,
+            "or leaf_order='names' if this is right"
         )
 
 

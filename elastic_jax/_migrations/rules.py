@@ -20,7 +20,7 @@ from elastic_jax.run._storage import changes
 
 OLD_RULES = "old_rules"
 """Entry in which versions up to 0.6.0 list the old values with which they have resumed a run."""
-CHANGED_DEFAULTS = ("own_optimizers", "balanced", "pure_half_precision")
+CHANGED_DEFAULTS = ("own_optimizers", "balanced", "pure_half_precision", "worker_weights")
 """Arguments that a call has to name to get what a stored run got by default."""
 
 

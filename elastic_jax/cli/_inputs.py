@@ -84,7 +84,7 @@ def sizes_as_weights(
     """Return the shard sizes as `worker_weights`, for a federated preset.
 
     The result is {} if the shards are equal, or if weights are among the `assigned`
-    arguments. A run with equal weights in one of the `folders` keeps them.
+    arguments. A run with equal weights in one of the `folders` is refused.
     """
     is_federated = getattr(algorithms.variant(variant).build, "__module__", "") == _FEDERATED
     sizes = np.asarray(getattr(problem.data, "sizes", ())).tolist() if is_federated else []
@@ -93,12 +93,10 @@ def sizes_as_weights(
 
     for folder in folders:
         if has_equal_weights(run_folder.read_run_record(folder)):
-            warnings.warn(
-                f"{folder} was begun with equal worker_weights, and keeps them; to weight clients by their examples, "
-                "give another --run-dir",
-                stacklevel=1,
+            raise ValueError(
+                f"{folder} was begun with equal worker_weights; to continue with them, add --set worker_weights=None, "
+                "and to weight clients by their examples, give another --run-dir"
             )
-            return {"worker_weights": None}
     print(
         f"worker_weights: clients count by their {min(sizes)} to {max(sizes)} examples, as in weighted_objective, but "
         "equally in the objective; --set worker_weights=None gives equal weights"

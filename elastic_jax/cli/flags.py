@@ -8,7 +8,6 @@ import os
 import re
 import sys
 import tempfile
-import warnings
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import MISSING, asdict, dataclass, field, fields
@@ -220,26 +219,7 @@ class Distributed(Devices):
         if self.num_processes is not None:  # in a dry run
             number = (per_process or 1) * arguments.positive_integer("--num-processes", self.num_processes)
             return number, f"the {number} devices of --num-processes = {self.num_processes}"
-        if self.distributed:
-            warnings.warn("--dry-run plans for one process, unless --num-processes is given", stacklevel=1)
         return per_process, description
-
-    @contextmanager
-    def spreading(self, mesh: Mesh | None) -> Iterator[None]:
-        """Spread runs over the mesh; warn if no run could use it."""
-        from elastic_jax import processes
-
-        with processes.spreading(mesh) as spread:
-            yield
-        if mesh is not None and mesh.size > 1 and not spread and processes.writes(mesh):
-            flag = "--distributed" if self.is_multiprocess() else f"--num-devices {self.num_devices}"
-            if self.devices_per_worker > 1:
-                flag += f" --devices-per-worker {self.devices_per_worker}"
-            warnings.warn(
-                f"{flag} had no effect: it applies to unfinished calls of "
-                "run.run with more than 64 KiB of state, whose workers can be split evenly over the groups of devices",
-                stacklevel=1,
-            )
 
     @contextmanager
     def shared(self, run_dir: Path) -> Iterator[Path]:
@@ -252,7 +232,7 @@ class Distributed(Devices):
         from elastic_jax._io import files
 
         mesh = self.mesh()
-        with self.spreading(mesh), tempfile.TemporaryDirectory() as scratch:
+        with processes.spreading(mesh), tempfile.TemporaryDirectory() as scratch:
             if processes.writes(mesh):
                 for name in SHARED if self.is_multiprocess() else ():
                     (run_dir / name).mkdir(parents=True, exist_ok=True)

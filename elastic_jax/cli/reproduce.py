@@ -155,9 +155,9 @@ class Reproduce(Engine, Distributed):
             patterns = () if self.status else self.only or ("*",)
             options = jobs.assigned(jobs.options, jobs.Options(patterns, minutes, self.seed_strategy))
             if self.dry_run:
-                from elastic_jax import dry_run
+                from elastic_jax import dry_run, processes
 
-                with self.spreading(mesh), options:
+                with processes.spreading(mesh), options:
                     return dry_run.plan(module.main, config, size=size, name=name, accelerator=self.accelerator)
             from experiments.parts import drawing, status
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -90,9 +89,6 @@ class Train(Engine, DryRun, Distributed, Flags):
         proofs = None
         if self.prove:
             proofs = _training.Proofs(prepared, self.measure_every, self.measure, self.details, self.all_entries)
-        for flag, is_given in {"--details": self.details, "--all-entries": self.all_entries}.items():
-            if is_given and not self.prove:
-                warnings.warn(f"{flag} has no effect without --prove", stacklevel=1)
         start = _training.start_of(prepared, proofs)
         if self.dry_run:
             return dry_run.report(start, name=Path(self.algorithm).name, accelerator=self.accelerator)

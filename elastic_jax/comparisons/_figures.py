@@ -200,7 +200,7 @@ def draw_sweep(sweep: Sweep, metric: str = "objective", *, optimal_value: float 
     texts = [sweep.texts(index) for index in range(len(sweep.points))]
     heading = sweep._label(metric)
     costs = sweep._costs(metric).mean(axis=1)
-    if optimal_value is not None:
+    if optimal_value is not None and not _runs.is_below(curves, optimal_value):
         curves = _runs.gaps(curves, optimal_value)
         last = _runs.gaps(last, optimal_value)
         heading = heading.replace(metric, _LABELS[GAP])

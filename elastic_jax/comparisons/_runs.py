@@ -113,14 +113,25 @@ def has_samples(runs: Mapping[str, StoredRun]) -> bool:
     return all(SAMPLED in run.history for run in runs.values())
 
 
+def is_below(values: np.ndarray, optimal_value: float) -> bool:
+    """Return whether the objective has fallen below a problem's f*, which is then wrong; if so, warn."""
+    if not np.any(values < optimal_value - 0.01 * abs(optimal_value) - 1e-6):
+        return False
+    warnings.warn(
+        f"the objective falls to {np.nanmin(values):g}, below the problem's optimal_value = {optimal_value:g}, so "
+        "f − f* is not shown",
+        stacklevel=2,
+    )
+    return True
+
+
 def gaps(values: np.ndarray, optimal_value: float) -> np.ndarray:
     """Return f - f*, but at least the rounding error of f.
 
-    A logarithmic axis can then show the result.
+    A logarithmic axis can then show the result. It is NaN if f* cannot be the minimum.
     """
-    if np.any(values < optimal_value - 0.01 * abs(optimal_value) - 1e-6):
-        problem = f"the objective falls to {np.nanmin(values):g}, below the problem's optimal_value = {optimal_value:g}"
-        warnings.warn(f"{problem}, so f − f* is wrong", stacklevel=2)
+    if is_below(values, optimal_value):
+        return np.full(np.shape(values), np.nan)
     with np.errstate(over="ignore"):  # metrics.csv does not record the precision
         is_single = np.allclose(values, values.astype(np.float32), rtol=1e-8, atol=0, equal_nan=True)
     rounding_error = float(np.finfo(np.float32 if is_single else np.float64).eps) * abs(optimal_value)
@@ -134,6 +145,8 @@ def with_gap(run: StoredRun) -> StoredRun:
     if name is None or optimal_value is None or GAP in run.history:
         return run
     steps, values = run.history[name]
+    if is_below(values, optimal_value):
+        return run
     final = {GAP: gaps(run.final[name], optimal_value)} if name in run.final else {}
     return run._replace(
         history={**run.history, GAP: (steps, gaps(values, optimal_value))}, final={**run.final, **final}

@@ -45,7 +45,6 @@ from elastic_jax.planning._horizon import (
     MOST_WORKERS as MOST_WORKERS,
 )
 from elastic_jax.planning._layers import round_by_layers as round_by_layers
-from elastic_jax.planning._methods import UnusedInputWarning as UnusedInputWarning
 from elastic_jax.planning._models import (
     count_parameters as count_parameters,
     shapes_of as shapes_of,

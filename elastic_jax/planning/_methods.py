@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import importlib
 import inspect
-import warnings
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -25,10 +24,6 @@ REPLACED = ("oracle", "num_workers", "clock", "link")
 _MOST_VECTORS = 1024
 _MATRIX = 4096
 """Side of a typical layer of a large model."""
-
-
-class UnusedInputWarning(UserWarning, ValueError):  # noqa: N818  (it is a warning)
-    """An input of a plan has no effect on any of its methods."""
 
 
 class Method(NamedTuple):
@@ -98,18 +93,7 @@ def configure_methods(
         else:
             configured.append(method._replace(bound=accepted))
         if tried and "period" in accepted:
-            warn_unused(f"period = {accepted['period']!r} is given besides the periods {tried}; give one of them")
-
-    if isinstance(periods, Mapping):
-        asked = [
-            ([method for method in defaults if method.name == name], name, values) for name, values in periods.items()
-        ]
-    else:
-        asked = [(defaults, ", ".join(method.name for method in defaults), periods)]
-    for named, names, values in asked:
-        if any(period != 1 for period in values) and not any(method.takes("period") for method in named):
-            cause = "takes no period" if named else "is not among the methods"
-            warn_unused(f"period = {', '.join(map(str, values))} has no effect: {names} {cause}; leave it out")
+            raise ValueError(f"period = {accepted['period']!r} is given besides the periods {tried}; give one of them")
 
     for method in configured:
         for name, value in method.bound.items():
@@ -119,22 +103,16 @@ def configure_methods(
 
 
 def check_bound(bound: Mapping[str, Any], among: Sequence[Method]) -> dict[str, Any]:
-    """Return the arguments in `bound`, except the ones that the plan supplies itself.
+    """Return the arguments in `bound`.
 
-    An argument that no method takes raises a `ValueError`.
+    An argument that no method takes, or that the plan supplies itself, raises a `ValueError`.
     """
     known = sorted({name for method in among for name in inspect.signature(method.build).parameters})
     for name in bound:
         if name in REPLACED:
-            warn_unused(f"{name} is an input of the whole plan, and has no effect as an argument of its methods")
-        else:
-            arguments.one_of("argument of these variants", name, known)
-    return {name: value for name, value in bound.items() if name not in REPLACED}
-
-
-def warn_unused(message: str) -> None:
-    """Warn that an input has no effect."""
-    warnings.warn(message, UnusedInputWarning, stacklevel=4)
+            raise ValueError(f"{name} is an input of the whole plan; it must not be an argument of its methods")
+        arguments.one_of("argument of these variants", name, known)
+    return dict(bound)
 
 
 def period_of(algorithm: Algorithm) -> int:

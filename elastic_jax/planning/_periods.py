@@ -43,7 +43,7 @@ def period_for(
     Args:
         share: the fraction of the time to spend computing, in (0, 1).
         variant: the name of a variant that takes `period`. Any other variant has the
-            period 1, and gives an `UnusedInputWarning`.
+            period 1.
         most: the largest H to try, in [1, `MOST_PERIOD`].
         bound: further arguments of the variant. A period among them is replaced.
         **settings: the other arguments of `plan`, except `periods`.
@@ -59,7 +59,6 @@ def period_for(
     (method,) = _methods.configure_methods([variant], num_workers=n, periods=(), bound=bound)
     bound = dict(method.bound)
     if not method.takes("period"):
-        _methods.warn_unused(f"{variant} takes no period; a smallest period needs a variant such as local_sgd")
         (only,) = plan([variant], bound=bound, **settings)
         return SmallestPeriod(1) if only.compute_share >= share else SmallestPeriod(None, _explain_low_share(only))
     cluster = Case(settings.get("clock"), links.check(settings.get("link")))  # type: ignore[arg-type]  # `plan` checks

@@ -115,10 +115,6 @@ def plan(
         TypeError, ValueError: an argument is invalid, or the time of a variant depends
             on its gradients. The message names the argument with its value and range,
             or the variant.
-
-    Warns:
-        UnusedInputWarning: `periods` does not affect any of the variants, or `bound`
-            contains an input of the whole plan, such as `clock`.
     """
     num_workers = arguments.integer("num_workers", num_workers, low=1, high=_horizon.MOST_WORKERS)
     if (num_parameters is None) == (params is None):

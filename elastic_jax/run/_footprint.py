@@ -18,7 +18,6 @@ the absent worker's row.
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple
@@ -141,10 +140,8 @@ def loop_footprint(
     if recorder is not None and recorder.chip:
         try:
             loop = compile_with(chip=recorder.chip)
-        except (RuntimeError, ValueError) as error:  # such as a callback, which needs a device
+        except (RuntimeError, ValueError):  # such as a callback, which needs a device
             recorder.chip = None
-            reason = str(error).partition("\n")[0]
-            warnings.warn(f"the dry run continues without the GPU's compiler: {reason}", RuntimeWarning, stacklevel=1)
     loop = loop or compile_with(options=large_array_options(max(leaf.size for leaf in jax.tree.leaves(state))))
 
     text = loop.as_text()

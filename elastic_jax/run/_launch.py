@@ -41,7 +41,7 @@ from elastic_jax._core.tracing import or_usual_keys, traced_once
 from elastic_jax._engine import packing, xla
 from elastic_jax._engine.jaxprs import selects_between_key_types
 from elastic_jax._io import files
-from elastic_jax._methods import declarations, idle_training, master_weights
+from elastic_jax._methods import idle_training, master_weights
 from elastic_jax._methods.start import INIT as INIT, init_key
 from elastic_jax._metrics import weighting
 from elastic_jax.base import Algorithm, Params, Problem, PyTree
@@ -178,7 +178,6 @@ def launch(
     layout = _lay_out(algorithm, variant, param_shapes, data, points, options)
 
     # 3. warn
-    declarations.warn_of_mistakes(variant)
     _gathering.warn_if_compressors_gather(variant, starts[0], layout.program.mesh)
     is_too_short = _warn_first(idle_training.short_run_warnings(variant, param_shapes, options.num_steps))
     if recorder := dry_run.recorder():

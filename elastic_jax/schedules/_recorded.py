@@ -6,7 +6,6 @@ The table is recorded from another schedule, or read from a log.
 from __future__ import annotations
 
 import os
-import warnings
 from functools import partial
 from typing import Any
 
@@ -159,8 +158,8 @@ def _read(path: str | os.PathLike[str], num_workers: int, num_awaited: int) -> t
     for row in 1 + np.flatnonzero(times[1:] < times[:-1])[:1]:
         problem = f"seconds = {times[row]:g} is less than {times[row - 1]:g} in the line before"
         raise table.error(row, f"{problem}; times must not decrease: {hint}")
-    if 2 * len(set(zip(workers[-1000:], times[-1000:], strict=True))) <= len(times[-1000:]):
-        warnings.warn(f"{path}: workers arrive repeatedly at the same seconds; {hint}", UserWarning, stacklevel=3)
+    if times[0] == times[-1] > 0 and len(set(workers)) < len(workers):
+        raise ValueError(f"{path}: workers arrive repeatedly at {times[0]:g} seconds, and at no other time; {hint}")
 
     if not reads:
         return workers, _infer_read_steps(workers, num_awaited), times

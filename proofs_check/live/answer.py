@@ -243,14 +243,13 @@ class Answer:
                 yield "This method keeps gradients, so those steps were skipped as a whole, and not checked."
 
     def _describe_limits(self) -> Iterator[str]:
-        """Yield what was taken on trust, misspelt, or not declared."""
+        """Yield what was taken on trust, or not declared."""
         has_shifts = self.sums["num_shifts"].any() if "num_shifts" in self.sums else True
         yield trusted.describe(self.variant, self.verdicts, has_unchecked_shift=bool(has_shifts))
         yield from coverage.describe_sample(self.variant, self.num_turns)
         if not (self.has_diverged or self.counts["violated"] or self.counts["undecided"]):
             yield from coverage.describe_hidden(self.variant, self.measured.params, self.verdicts)
         yield from self.limits
-        yield from declarations.find_mistakes(self.variant.algorithm, self.variant.state)
         is_users = not descriptions.is_ours(getattr(self.variant.module, "build", None))
         if is_users and self.variant.declarations.invariants is None:
             yield f"Not checked: {declarations.NO_INVARIANTS}."

@@ -54,7 +54,7 @@ def chosen(
     arguments.arrays("params", params)
 
     variant = Variant(algorithm, params, all_entries=arguments.flag("all_entries", all_entries))
-    declarations.warn_of_mistakes(algorithm, variant.state)
+    declarations.refuse_mistakes(algorithm, variant.state)
     return _checks_of(variant, problem)
 
 

@@ -15,7 +15,8 @@ from flax import serialization
 from stored_loops import RECORDED_STEPS, RECORDINGS, STATES
 from trees import assert_close, assert_same
 
-from elastic_jax import presets
+from elastic_jax import own_loop, presets
+from elastic_jax._migrations.loops import RENAMED
 
 ARCHIVES = sorted((Path(__file__).parents[1] / "stored").glob("loops_*.tar.xz"))
 
@@ -49,16 +50,31 @@ def test_every_case_is_stored():
 
 
 def restore(saver, folder, template):
-    if saver == "flax":
-        return serialization.from_bytes(template, (folder / "flax.msgpack").read_bytes())
+    """Return the state from the migration, after checking that one without checks does not need it."""
     with ocp.StandardCheckpointer() as checkpointer:
-        return checkpointer.restore(folder / "orbax", template)
+        content = (folder / "flax.msgpack").read_bytes()
+        saved = serialization.msgpack_restore(content) if saver == "flax" else checkpointer.restore(folder / "orbax")
+        state = own_loop.upgraded(saved, template)
+        if not template.opt_state.observed and saver == "flax":
+            assert_same(serialization.from_bytes(template, content), state)
+        elif not template.opt_state.observed:
+            assert_same(checkpointer.restore(folder / "orbax", template), state)
+    return state
+
+
+def by_path(tree):
+    paths = jax.tree.leaves_with_path(tree)
+    return {tuple(RENAMED.get(key.key, key.key) for key in path): leaf for path, leaf in paths}
 
 
 def assert_gives(state, expected):
     results = stored_loops.results(state)
     if "verdicts" in expected:  # a later version may have more checks
-        results["verdicts"] = {label: results["verdicts"][label] for label in expected["verdicts"]}
+        now = {
+            label.replace("x, the views and the state", "x and the views"): each
+            for label, each in results["verdicts"].items()
+        }
+        results["verdicts"] = {label: now[label] for label in expected["verdicts"]}
     assert_close(results, expected, rtol=1e-4, atol=1e-5)  # machines round differently
 
 
@@ -68,9 +84,9 @@ def assert_gives(state, expected):
 def test_a_saved_state_is_restored_and_continued(archive, name, saver, unpacked):
     folder, template = unpacked / archive / "states" / name, stored_loops.first_state(name)
     state = restore(saver, folder, template)
-    # Flax does not compare shapes or dtypes, and drops keys that the template does not have; orbax converts dtypes.
-    saved = serialization.msgpack_restore((folder / "flax.msgpack").read_bytes())
-    assert_same(serialization.to_state_dict(state), saved)
+    saved = by_path(serialization.msgpack_restore((folder / "flax.msgpack").read_bytes()))
+    restored = by_path(serialization.to_state_dict(state))
+    assert_same({path: restored[path] for path in saved}, saved)
     assert_same(*(jax.tree.map(np.zeros_like, each) for each in (state, template)))
 
     expected = serialization.msgpack_restore((folder / "results.msgpack").read_bytes())

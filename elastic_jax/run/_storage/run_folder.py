@@ -235,7 +235,13 @@ def _check_same_config(
             lines += f"\n{way_on}"
     if any(line.startswith("data") for line in mismatches) and _may_be_filled(stored):
         lines += "\nIts short shards may have been filled from the largest; only version 0.6.0 can finish such a run"
-    if _rounds_alike(stored["environment"], record["environment"]) or not all(map(CHECKSUM.search, mismatches)):
+    may_be_rounding = not _rounds_alike(stored["environment"], record["environment"]) and all(
+        map(CHECKSUM.search, mismatches)
+    )
+    if may_be_rounding and stored.get(LOSS_VALUES) and isinstance(records, Records):
+        values = records.measure_loss()
+        may_be_rounding = values is None or loss_values.agree(stored[LOSS_VALUES], values, loss_values.LOOSE)
+    if not may_be_rounding:
         raise ConfigMismatch(
             f"{folder} holds a run with another configuration; use another folder, or the old settings:\n  {lines}"
         )
