@@ -20,7 +20,7 @@ _SAME_ARGUMENTS = "the template must come from a tx with the same arguments and 
 def upgraded(saved: PyTree, template: PyTree) -> PyTree:
     """Restore a state that an earlier version has saved.
 
-    Every saved array is kept. Checks that are new begin with the next step.
+    The method's state and the checks' records are kept. Checks that are new begin with the next step.
 
     Args:
         saved: the checkpoint as nested dicts and lists of arrays, from
@@ -42,6 +42,8 @@ def upgraded(saved: PyTree, template: PyTree) -> PyTree:
         if names not in arrays and "observed" in names and is_checked:
             return fresh
         array = arrays.pop(names, None)
+        if names[-2:] == ("records", "places") and np.shape(array) != np.shape(fresh):
+            return fresh  # it is ordered by the checks, and only words a violation
         if array is None or np.shape(array) != np.shape(fresh):
             found = "is missing" if array is None else f"has the shape {np.shape(array)}, and not {np.shape(fresh)}"
             raise ValueError(f"{'.'.join(names)} {found} in the saved state; {_SAME_ARGUMENTS}")

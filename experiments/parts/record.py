@@ -110,7 +110,7 @@ def current_name(run_dir: Path, name: str) -> str:
 
 @contextmanager
 def watching_inputs(run_dir: Path) -> Iterator[None]:
-    """Refuse an input file that has changed since an earlier start, and record the user's files read in this context."""
+    """Refuse an input that has changed since an earlier start, and record the user's files read in this context."""
     path = run_dir / INPUTS
     try:
         checksums: dict[str, str] = dict(json.loads(path.read_text(encoding="utf-8"))) if path.exists() else {}
@@ -118,7 +118,7 @@ def watching_inputs(run_dir: Path) -> Iterator[None]:
         raise ValueError(f"{path} is damaged ({error}); remove it, and it is written again") from error
     for name, old in checksums.items():
         if os.path.isfile(name) and files.checksum(Path(name)) != old:
-            raise ValueError(f"{name} has changed since it was used for {run_dir}; restore it, or use another folder")
+            raise ValueError(f"{name} has changed since it was used for {run_dir}; use another folder for it")
 
     def record_input(input_path: Path) -> None:
         if str(input_path) not in checksums and jobs.options.get().only:

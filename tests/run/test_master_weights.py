@@ -1,5 +1,7 @@
 """A half-precision model is trained with a float32 state, and counted and returned in its own dtypes."""
 
+import inspect
+
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -13,8 +15,12 @@ from elastic_jax import algorithms, compressors, metrics, oracles, presets, run
 from elastic_jax._methods import master_weights
 
 pytestmark = pytest.mark.usefixtures("as_users_run")
-START = {"half": jnp.ones((4, 6), jnp.bfloat16), "single": jnp.ones((4, 6)), "small": jnp.ones(8, jnp.float16)}
-CENTRES = jnp.full(2, 2.0)
+START = {
+    "half": jnp.ones((4, 6), jnp.bfloat16),
+    "single": jnp.ones((4, 6), jnp.float32),
+    "small": jnp.ones(8, jnp.float16),
+}
+CENTRES = np.full(2, 2, np.float32)
 ADAM = optax.adam(1e-3)
 
 
@@ -97,7 +103,7 @@ def test_the_checks_hold_and_metrics_get_the_models_dtypes():
 
 PARTS = {
     "top_k": compressors.top_k(0.25),
-    "whole": compressors.top_k(0.25, whole=True),
+    "whole": compressors.top_k(0.25, scope="model"),
     "low rank": compressors.power_sgd(1),
     "qsgd": compressors.qsgd(4),
 }
@@ -106,12 +112,14 @@ PARTS = {
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "arguments"),
-    [(name, {}) for name in algorithms.names()]
+    [(name, {}) for name in algorithms.variants()]
     + [("data_parallel_sgd", {"compressor": each}) for each in PARTS.values()],
-    ids=[*algorithms.names(), *PARTS],
+    ids=[*algorithms.variants(), *PARTS],
 )
 def test_bits_are_counted_as_in_pure_half_precision(name, arguments):
-    algorithm = algorithms.variant(name).build(ORACLE, num_workers=4, **arguments)
+    build = algorithms.variant(name).build
+    order = {"leaf_order": "names"} if "leaf_order" in inspect.signature(build).parameters else {}
+    algorithm = build(ORACLE, num_workers=4, **arguments, **order)
 
     def bits(algorithm):
         def step(state, t):

@@ -20,7 +20,7 @@ import optax
 from jax import Array
 
 from elastic_jax import stacked
-from elastic_jax._core import arguments
+from elastic_jax._core import arguments, precision
 from elastic_jax._methods import cuts
 from elastic_jax._methods.averagings import Due
 from elastic_jax._methods.cuts import Pieces
@@ -73,8 +73,13 @@ class Stream(NamedTuple):
                 outer_memories=put(state.outer_memories, pieces, e, axis=1),
             )
             shift = put(shift, pieces, moves)
-            bits_sent = bits_sent + jnp.where(is_sent, float(self.bits(z)), 0.0)
+            bits_sent = bits_sent + jnp.where(is_sent, self._bits_of(state.outer_params, pieces), 0.0)
         return state._replace(outer_opt_states=tuple(opt_states)), shift, bits_sent
+
+    def _bits_of(self, params: Params, pieces: cuts.Pieces) -> float:
+        message = jax.eval_shape(lambda params: take(params, pieces), precision.as_sent(params))
+        with precision.model(None):  # the pieces have their dtypes already
+            return float(self.bits(message))
 
     def _is_sent_and_received(self, index: int, num_steps: Array, due: Due) -> tuple[Array, Array]:
         """Return whether a fragment is sent, and whether it arrives, at `num_steps`."""

@@ -53,7 +53,7 @@ import optax
 from jax import Array
 
 from elastic_jax import base, deadlines as deadline_models, invariants, routes, stacked
-from elastic_jax._core import arguments
+from elastic_jax._core import arguments, precision
 from elastic_jax._methods import layers, worker_optimizers
 from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, PyTree, Stacked, StepSize
 
@@ -244,5 +244,5 @@ CORRECTED: Mapping[str, Any] = {"leaf_order": "names"}
 
 def _bits_by_depth(params: Params) -> Array:
     """Return float32[L + 1]: the bits of the last 0, 1, ..., L layers."""
-    sizes = [8 * stacked.num_bytes(leaf) for leaf in jax.tree.leaves(params)]
+    sizes = [8 * leaf.size * leaf.dtype.itemsize for leaf in jax.tree.leaves(precision.as_sent(params))]
     return jnp.asarray(np.cumsum([0, *reversed(sizes)]), jnp.float32)

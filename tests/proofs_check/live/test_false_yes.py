@@ -14,7 +14,11 @@ from elastic_jax import algorithms, compressors, oracles
 from elastic_jax._methods import declarations
 from proofs_check.live import entries
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("as_users_run")]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.usefixtures("as_users_run"),
+    pytest.mark.filterwarnings("ignore:.* is violated at step"),
+]
 ORACLE = oracles.from_loss(lambda x, centre: sum(jnp.sum((leaf - centre) ** 2) for leaf in jax.tree.leaves(x)) / 2)
 MOMENTUM = optax.sgd(0.01, momentum=0.9)
 
@@ -39,7 +43,7 @@ def violated(summary):
     return {check.id for check in summary.verdicts if check.verdict == "violated"}
 
 
-@pytest.mark.parametrize("name", algorithms.names())
+@pytest.mark.parametrize("name", algorithms.variants())
 def test_every_optimiser_state_is_declared(name):
     module = algorithms.variant(name)
     invariants = declarations.read(module).valid_invariants
@@ -69,7 +73,7 @@ def test_a_nan_in_a_memory_is_found_in_its_step():
 )
 def test_gradients_of_frozen_leaves_stay_out_of_memories(labels):
     optimizer = optax.partition({"on": optax.sgd(0.1), "off": optax.set_to_zero()}, labels)
-    top_k = compressors.top_k(0.25, whole=True)
+    top_k = compressors.top_k(0.25, scope="model")
     algorithm = ej.presets.ddp(ORACLE, num_workers=2, optimizer=optimizer, compressor=top_k, error_feedback=True)
     state = algorithm.init(jax.random.key(0), {"a": jnp.ones((2, 2)), "b": jnp.full(4, 100.0)})
     state, _ = jax.jit(algorithm.step)(jax.random.key(0), state, jnp.zeros(2))
