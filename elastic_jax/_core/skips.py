@@ -131,7 +131,9 @@ def _without_unread(are_unread: tuple[bool, ...], oracle: Any, *arguments: Any) 
         return losses, grads
     leaves, treedef = jax.tree.flatten(grads)
     pairs = zip(are_unread, leaves, strict=True)
-    return losses, treedef.unflatten([jnp.zeros_like(leaf) if is_unread else leaf for is_unread, leaf in pairs])
+    return losses, jax.tree.unflatten(
+        treedef, [jnp.zeros_like(leaf) if is_unread else leaf for is_unread, leaf in pairs]
+    )
 
 
 def _zeroes_nans(state: PyTree) -> bool:

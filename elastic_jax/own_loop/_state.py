@@ -205,7 +205,8 @@ def in_dtypes_of_model(x: PyTree, params: PyTree) -> PyTree:
             "opt_state is in half precision, in which small updates round away, and tx keeps it in float32. Restore "
             "it by `own_loop.upgraded`, or continue as it began with `as_optax(..., pure_half_precision=True)`"
         )
-    if jax.tree.structure(x) != jax.tree.structure(params):  # `update` reports that
+    structure: Any = jax.tree.structure(x)
+    if structure != jax.tree.structure(params):  # `update` reports that
         return x
     return jax.tree.map(lambda leaf, own: leaf.update(dtype=own.dtype) if precision.is_half(own) else leaf, x, params)
 

@@ -1,6 +1,6 @@
 """Give synchronous and asynchronous local steps the same inner optimiser: reset every round, with a decaying rate.
 
-`fedbuff_sgd` starts a new optimiser for each job, which counts only that job's steps.
+`fedbuff_sgd` starts a new optimiser for each job.
 `outer_optimizer_sgd` keeps one optimiser for the whole run. `renewed` and `scheduled`
 remove this difference.
 """

@@ -7,7 +7,7 @@ import optax
 import pytest
 
 from elastic_jax import oracles
-from elastic_jax.algorithms import exact_diffusion_sgd, lead_sgd, scaffnew_sgd, scaffold_sgd
+from elastic_jax.algorithms import exact_diffusion_sgd, fedbuff_sgd, lead_sgd, scaffnew_sgd, scaffold_sgd
 
 CENTRES = {name: 3 * np.random.default_rng(seed).normal(size=(4, 2)) for seed, name in enumerate("ab")}
 ORACLE = oracles.from_loss(lambda x, centres: sum(jnp.sum((x[name] - centres[name]) ** 2) / 2 for name in x))
@@ -82,3 +82,16 @@ def test_corrections_that_ignore_the_schedule_throw_x_off():
 def test_a_step_size_that_cannot_be_followed_is_refused(optimizer):
     with pytest.raises(ValueError, match="must follow the step size"):
         errors("lead", optimizer=optimizer)
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_the_schedules_of_fedbuff_count_the_servers_updates(restarts):
+    algorithm = fedbuff_sgd.build(
+        ORACLE, num_workers=4, local_steps=2, step_size=lambda t: 0.01 * t, restarts_schedules=restarts
+    )
+    state, step = algorithm.init(jax.random.key(0), {name: jnp.zeros(2) for name in CENTRES}), jax.jit(algorithm.step)
+    for t in range(4):
+        state, info = step(jax.random.key(t), state, CENTRES)
+    np.testing.assert_allclose(
+        -info.updates["a"][:, 0] / info.grads["a"][:, 0], [0, 0.01] if restarts else [0.03] * 2, rtol=1e-5
+    )

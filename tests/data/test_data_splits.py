@@ -2,6 +2,7 @@
 
 import itertools
 import sys
+from functools import partial
 
 import jax
 import jax.numpy as jnp
@@ -10,9 +11,8 @@ import pytest
 from hypothesis import given, settings, strategies as st
 
 from elastic_jax import data, oracles
-from elastic_jax.data import splits
 from elastic_jax.oracles import batches
-from elastic_jax.problems import supervised
+from elastic_jax.problems import logistic, supervised
 
 pytestmark = [pytest.mark.slow, pytest.mark.ci]
 
@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.ci]
 no_deadline = settings(deadline=None, max_examples=60)
 
 cases = st.tuples(
-    st.sampled_from(["iid", "by_label", "dirichlet", "in_order"]),
+    st.sampled_from(["iid", "by_label", "dirichlet_equal", "in_order"]),
     st.integers(1, 60),
     st.integers(1, 60),
     st.integers(1, 7),
@@ -36,7 +36,7 @@ def split_of(case):
         "num_workers": num_workers,
         "split": split,
         "labels": labels,
-        "alpha": alpha if split == "dirichlet" else None,
+        "alpha": alpha if split == "dirichlet_equal" else None,
         "seed": seed,
     }
 
@@ -61,10 +61,9 @@ def test_equal_arguments_give_equal_partitions(case):
 
 @no_deadline
 @given(cases)
-def test_sizes_differ_by_at_most_one_except_for_dirichlet(case):
+def test_sizes_differ_by_at_most_one(case):
     sizes = [len(part) for part in data.partition(case[1], **split_of(case))]
-    if case[0] != "dirichlet":
-        assert max(sizes) - min(sizes) <= 1
+    assert max(sizes) - min(sizes) <= 1
 
 
 @pytest.mark.parametrize("seed", [0, 1])
@@ -83,22 +82,41 @@ def test_by_label_gives_consecutive_labels_to_each_worker(case):
         assert before.max() <= after.min()
 
 
-@settings(deadline=None, max_examples=300)
-@given(st.integers(1, 9), st.integers(1, 5), st.integers(0, 3), st.floats(0.1, 10.0), st.integers(0, 10**6))
-def test_dirichlet_respects_the_minimum_size(num_workers, min_size, spare, alpha, seed):
-    """This includes n · min_size = m, where all sizes are determined."""
-    num_examples = num_workers * min_size + spare
-    parts = data.partition(
-        num_examples,
-        num_workers=num_workers,
-        split="dirichlet",
-        labels=np.arange(num_examples) % 3,
-        alpha=alpha,
-        seed=seed,
-        min_size=min_size,
-    )
-    assert min(map(len, parts)) >= min_size
-    np.testing.assert_array_equal(np.sort(np.concatenate(parts)), np.arange(num_examples))
+@pytest.mark.parametrize("split", ["dirichlet", "dirichlet_balanced"])
+def test_a_split_is_drawn_again_and_then_refused_but_never_filled(split):
+    labels = np.arange(600) % 6
+    draw = partial(data.partition, 600, split=split, labels=labels, alpha=0.2)
+    first = draw(num_workers=6)
+    smallest = min(map(len, first))
+    again = draw(num_workers=6, min_size=smallest + 1)
+    assert all(map(np.array_equal, first, draw(num_workers=6, min_size=smallest)))
+    assert min(map(len, again)) > smallest + 1
+    np.testing.assert_array_equal(np.sort(np.concatenate(again)), np.arange(600))
+    with pytest.raises(ValueError, match=r"without examples.*'dirichlet_equal'"):
+        draw(num_workers=300)
+
+
+def test_a_balanced_split_gives_a_full_worker_no_later_label():
+    labels = np.arange(2000) % 10
+    for part in data.partition(2000, num_workers=5, split="dirichlet_balanced", labels=labels, alpha=0.1):
+        counts = np.bincount(labels[part], minlength=10)
+        assert not counts[np.cumsum(counts) - counts >= 400].any()
+
+
+@pytest.mark.parametrize(("alpha", "low", "high"), [(0.001, 0.85, 1), (0.1, 0.5, 0.75), (1e3, 0.1, 0.15)])
+def test_equal_shards_are_as_skewed_as_alpha_says_and_favour_no_class(alpha, low, high):
+    labels = np.arange(60_000) % 10
+    parts = data.partition(len(labels), num_workers=200, split="dirichlet_equal", labels=labels, alpha=alpha)
+    counts = np.stack([np.bincount(labels[part], minlength=10) for part in parts])
+    assert low < counts.max(axis=1).mean() / 300 <= high
+    assert np.bincount(counts.argmax(axis=1)).max() <= 30
+
+
+def test_owners_split_a_data_set_unless_a_split_is_named():
+    digits = data.load("digits")
+    owned = digits._replace(workers=(np.arange(len(digits.train_targets)) >= 5).astype(np.int32))
+    assert logistic.build(num_workers=2, dataset=owned).data.sizes[0] == 5  # less than a batch
+    assert logistic.build(num_workers=2, dataset=owned, split="iid").data.sizes[0] == 721
 
 
 def shares(alpha, seed=0, num_workers=4, num_labels=5, per_label=1000):
@@ -386,13 +404,6 @@ def test_without_grain_the_error_names_the_extra(monkeypatch):
 def test_a_source_without_a_length_is_refused():
     with pytest.raises(TypeError, match=r"source .*generator"):
         data.grain_batches((i for i in range(3)), num_workers=1, batch_size=1)
-
-
-def test_small_shards_are_topped_up_from_the_largest():
-    """The largest shard gives its last examples, and the first one if several are equally large."""
-    parts = [np.arange(0, 1), np.arange(1, 6), np.arange(6, 11), np.arange(11, 11)]
-    found = [part.tolist() for part in splits._top_up_small_shards(parts, 2)]
-    assert found == [[0, 5], [1, 2, 3, 4], [6, 7, 8], [9, 10]]
 
 
 class Unread:

@@ -138,7 +138,7 @@ def step(
         grads=grads,
         updates=updates,
         weights=weights,
-        bits_sent=_bits_by_depth(layers.arranged(state.params, order))[depths],
+        bits_sent=_bits_by_depth(layers.arranged(precision.as_sent(state.params), order))[depths],
         elapsed=seconds,
     )
 
@@ -244,5 +244,5 @@ CORRECTED: Mapping[str, Any] = {"leaf_order": "names"}
 
 def _bits_by_depth(params: Params) -> Array:
     """Return float32[L + 1]: the bits of the last 0, 1, ..., L layers."""
-    sizes = [8 * leaf.size * leaf.dtype.itemsize for leaf in jax.tree.leaves(precision.as_sent(params))]
+    sizes = [8 * leaf.size * leaf.dtype.itemsize for leaf in jax.tree.leaves(params)]
     return jnp.asarray(np.cumsum([0, *reversed(sizes)]), jnp.float32)
