@@ -133,7 +133,7 @@ def test_dirichlet_ranges_from_one_worker_per_label_to_iid():
 
     As alpha -> infinity, each worker has 1/n of each label.
     """
-    assert shares(1e-3).max(axis=0).min() > 0.98
+    assert shares(1e-3, num_labels=12).max(axis=0).min() > 0.98
     np.testing.assert_allclose(shares(1e6), 0.25, atol=0.003)
     assert len(set(shares(1e-3, num_labels=30).argmax(axis=0).tolist())) == 4
 
