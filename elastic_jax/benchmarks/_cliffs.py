@@ -159,13 +159,19 @@ def _classifier(job: Job) -> tuple[base.Problem, Any]:
             init=lambda _: jax.device_put(layers),
             loss=_loss,
             examples=(inputs, labels),
-            labels=labels,
+            labels=None if job.alpha is None else _owners(random, count, job),
             num_workers=job.num_workers,
             batch_size=None if job.is_host_fed else job.batch_size,
-            split="iid" if job.alpha is None else "dirichlet",
-            alpha=job.alpha,
+            split="iid" if job.alpha is None else "by_worker",
         )
     return problem, (inputs, labels)
+
+
+def _owners(random: np.random.Generator, count: int, job: Job) -> np.ndarray:
+    """Return each example's worker, with the sizes of a Dirichlet split, except that each worker has a batch."""
+    shares = random.dirichlet(np.full(job.num_workers, job.alpha), job.widths[-1]).mean(axis=0)
+    sizes = job.batch_size + random.multinomial(count - job.num_workers * job.batch_size, shares)
+    return np.repeat(np.arange(job.num_workers), sizes)
 
 
 def _runner(job: Job) -> Callable[..., run.Result]:

@@ -126,7 +126,7 @@ def without_padding() -> AbstractContextManager[None]:
         >>> from elastic_jax import data
         >>> labels = np.arange(1000) % 10
         >>> with data.without_padding():
-        ...     shards = data.shard(labels, num_workers=50, split="dirichlet", labels=labels, alpha=0.1)
+        ...     shards = data.shard(labels, num_workers=50, split="dirichlet", labels=labels, alpha=0.3)
         >>> jax.tree.leaves(shards)[-1].shape
         (1000,)
     """

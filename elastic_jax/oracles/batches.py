@@ -42,7 +42,7 @@ def draw(
         batches = packing.pad_shards(data) if workers is None else _take_rows(data, workers)
         return (batches, keys) if takes_key else (batches,)
 
-    shards = _check_shards(data)
+    shards = _check_shards(data, batch_size)
     key_pairs = jax.vmap(jax.random.split)(keys) if takes_key else None
     keys_batch = keys if key_pairs is None else key_pairs[:, 0]
     sizes = shards.sizes if workers is None else _take_rows(shards.sizes, workers)
@@ -76,7 +76,7 @@ def check(data: PyTree, *, batch_size: int | None, num_workers: int) -> None:
             f"every leaf [num_workers, ...]{hint if is_whole_batch else ''}"
         )
     if batch_size is not None:
-        _check_shards(data)
+        _check_shards(data, batch_size)
 
 
 def count_workers(data: PyTree) -> int | None:
@@ -112,7 +112,7 @@ def _take_examples(leaf: Array, workers: Array | None, indices: Array) -> Array:
     return leaf.at[workers[:, None], indices].get(mode="fill")
 
 
-def _check_shards(data: PyTree) -> Shards:
+def _check_shards(data: PyTree, batch_size: int) -> Shards:
     expected = "a base.Shards: examples [n, m, ...] and sizes int32[n]"
     if not isinstance(data, Shards):  # the message omits the values, which may be gigabytes
         raise TypeError(
@@ -124,6 +124,8 @@ def _check_shards(data: PyTree) -> Shards:
     if len(lengths) != 1 or () in lengths or not has_integer_sizes:
         raise ValueError(f"data = {arguments.describe(data)}; it must be {expected}, every leaf with the same m")
     longest = lengths.pop()[0]
+    if longest == 1:  # as in ADSAGA; a larger batch would only repeat the example
+        arguments.integer("batch_size", batch_size, low=1, high=1)
 
     # the sizes are unknown under jit, and no process knows all of them if there are several
     is_concrete = not isinstance(data.sizes, (Tracer, jax.ShapeDtypeStruct))

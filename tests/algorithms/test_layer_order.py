@@ -112,22 +112,22 @@ def test_a_run_does_not_depend_on_the_names_of_its_layers(name):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ORDERED)
-def test_a_guess_is_shown(name):
+def test_a_guess_is_refused(name):
     problem = chain(["stem", "head"])
 
     def step(**given):
         algorithm = build(name, lambda *rows: problem.oracle(*rows), **given)
         jax.eval_shape(lambda params: algorithm.step(KEY, algorithm.init(KEY, params), problem.data), problem.init(KEY))
 
-    with pytest.warns(UserWarning, match=r"guessed.*head.*stem.*leaf_order='names'"):
+    with pytest.raises(ValueError, match=r"guessed.*head.*stem.*leaf_order='names'"):
         step()
     step(leaf_order="names")
 
 
 @pytest.mark.slow
-def test_only_a_guess_of_stages_warns():
+def test_only_a_guess_of_stages_is_refused():
     oracle, layer = oracles.from_loss(lambda *_: 0.0), {"bias": jnp.zeros(2), "kernel": jnp.zeros((2, 2))}
-    with pytest.warns(UserWarning, match=r"stage 1: layer_2; stage 3: layer_10.*leaf_stages"):
+    with pytest.raises(ValueError, match=r"stage 1: layer_2; stage 3: layer_10.*leaf_stages"):
         delays(oracle, {"layer_2": layer, "layer_10": layer})
     for params in (jnp.zeros(2), layer, [layer, layer], [jnp.zeros(2)] * 4):
         delays(oracle, params)

@@ -75,12 +75,12 @@ def test_late_leaves_are_late_gradients_with_muon():
 
 
 def test_delays_follow_from_paths_and_stages():
-    """By default, stages are cut in the order of the numbers in paths, where 10 comes after 2."""
+    """By names, stages are cut in the order of the numbers in paths, where 10 comes after 2."""
     layer = {"kernel": jnp.zeros((2, 2))}
     params = {"embedding": jnp.zeros((2, 2)), **{f"dense_{number}": layer for number in (1, 2, 10)}}
 
     def rows(**given):
-        algorithm = pipeline_sgd.build(ORACLE, num_workers=1, **given)
+        algorithm = pipeline_sgd.build(ORACLE, num_workers=1, leaf_order="names", **given)
         history = algorithm.init(jax.random.key(0), params).history
         return {path.partition("_")[2] or path: len(leaf) - 1 for path, leaf in _by_path(history).items()}
 
@@ -97,7 +97,7 @@ def test_delays_follow_from_paths_and_stages():
 def test_a_bias_is_in_the_stage_of_its_kernel():
     layers = [{"bias": jnp.zeros(width), "kernel": jnp.zeros((2, width))} for width in (4, 4)]
     params = {"layers_0": layers[0], "layers_1": layers[1], "norm": {"bias": jnp.zeros(2), "scale": jnp.zeros(2)}}
-    history = pipeline_sgd.build(ORACLE, num_workers=1).init(jax.random.key(0), params).history
+    history = pipeline_sgd.build(ORACLE, num_workers=1, leaf_order="names").init(jax.random.key(0), params).history
     late = {path: len(leaf) - 1 for path, leaf in _by_path(history).items()}
     assert late["layers_0/bias"] == late["layers_0/kernel"] > late["layers_1/bias"] == late["layers_1/kernel"]
     assert late["norm/bias"] == late["norm/scale"] == 3

@@ -10,6 +10,7 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 from trees import assert_close, assert_same
+from unequal import owners
 
 from elastic_jax import base, costs, data, devices, metrics, oracles, problems, run, stacked
 from elastic_jax._engine.packing import Packed
@@ -24,7 +25,7 @@ pytestmark = pytest.mark.slow
 N, M = 40, 400
 RANDOM = np.random.default_rng(0)
 EXAMPLES = {"x": RANDOM.normal(size=(M, 6)), "y": np.arange(M, dtype=np.int32) % 4}
-SPLIT = {"num_workers": N, "split": "dirichlet", "alpha": 0.05, "labels": EXAMPLES["y"]}
+SPLIT = {"num_workers": N, "split": "by_worker", "labels": owners(M, N, 0.2)}
 X = jnp.asarray(RANDOM.normal(size=6))
 KEY = jax.random.key(0)
 
@@ -58,10 +59,10 @@ def pair():
 
 @pytest.mark.parametrize("alpha", [0.5, 0.1, 0.01])
 def test_shards_take_the_memory_of_their_examples_also_while_they_are_made(alpha):
-    examples, labels = np.ones((5000, 500), np.float32), np.arange(5000) % 10
+    examples, labels = np.ones((5000, 500), np.float32), owners(5000, 500, 10 * alpha)
     tracemalloc.start()
     with data.without_padding():
-        shards = data.shard(examples, num_workers=500, split="dirichlet", labels=labels, alpha=alpha)
+        shards = data.shard(examples, num_workers=500, split="by_worker", labels=labels)
     run_folder.fingerprint(shards)
     peak = tracemalloc.get_traced_memory()[1]
     tracemalloc.stop()
@@ -73,9 +74,10 @@ def test_shards_take_the_memory_of_their_examples_also_while_they_are_made(alpha
 def test_an_objective_and_its_gradient_take_the_operations_of_equal_shards(name, monkeypatch):
     monkeypatch.setattr(finite_sum, "LARGEST_SOLVED", 0)
     digits = data.load("digits")
-    dataset = (digits.train_inputs, digits.train_targets % 2) if name == "nonconvex_logistic" else digits
-    make = partial(problems.problem(name).build, num_workers=100, batch_size=2, dataset=dataset)
-    unequal = partial(make, split="dirichlet", alpha=0.05)
+    targets = digits.train_targets % (2 if name == "nonconvex_logistic" else 10)
+    dataset = digits._replace(train_targets=targets, workers=owners(len(targets), 100, 0.5))
+    unequal = partial(problems.problem(name).build, num_workers=100, batch_size=2, dataset=dataset)
+    make = partial(unequal, split="iid")
     equal, packed, padded = make(), without_padding(unequal), unequal()
     shapes = jax.eval_shape(equal.init, KEY)
 
@@ -168,7 +170,7 @@ def test_shards_are_a_plain_named_tuple_unless_they_are_asked_for_without_paddin
 @pytest.mark.usefixtures("as_users_run")
 @pytest.mark.parametrize(("variant", "kind"), [("DiLoCo", Packed), ("laws.majority_vote_sgd", base.Shards)])
 def test_commands_leave_out_the_padding_unless_a_users_code_gets_the_data(variant, kind):
-    given = ("num_examples=400", "split=dirichlet", "alpha=0.1", "batch_size=2")
+    given = ("num_examples=4000", "split=dirichlet", "alpha=0.5", "batch_size=2")
     assert type(_inputs.build_problem(_inputs.Source("logistic", given), N, None, [variant])[0].data) is kind
 
 

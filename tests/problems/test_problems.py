@@ -404,7 +404,7 @@ def test_many_parameters_have_their_own_losses_for_many_classes():
 # Without a batch size, the oracle of a finite sum returns each worker's exact gradient.
 
 UNEVEN = {"num_workers": 3, "num_examples": 8, "dim": 2, "split": "in_order"}
-PACKED = {"num_workers": 17, "num_examples": 60, "dim": 2, "split": "dirichlet", "alpha": 0.1, "reg": 0.0}
+PACKED = {"num_workers": 17, "num_examples": 200, "dim": 2, "split": "dirichlet", "alpha": 0.7, "reg": 0.0}
 OF_FULL_GRADIENTS = {
     "binary": (logistic.build, {**UNEVEN, "reg": 0.0}),
     "multinomial": (logistic.build, {**UNEVEN, "reg": 0.1, "num_classes": 3}),

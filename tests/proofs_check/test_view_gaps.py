@@ -85,7 +85,7 @@ def test_no_statement_asks_for_a_variant_by_name():
     """No string in `proofs_check`, docstrings apart, is the name of a variant, and no module of one is imported.
 
     Statements that are about a method by its name are excepted, and the methods that a statement lists: they choose
-    what they are about, and treat no variant differently. So is the `Method` that `check` suggests for a recorded job,
+    what they are about, and treat no variant differently. So is what `check` suggests for a recorded job,
     whose name is an answer.
     """
     for path in pathlib.Path(proofs_check.__file__).parent.rglob("*.py"):
@@ -94,7 +94,7 @@ def test_no_statement_asks_for_a_variant_by_name():
         listed = {id(node) for each in lists for node in ast.walk(each)}
         if path.match("exchanges/methods.py"):
             calls = [node for node in ast.walk(tree) if isinstance(node, ast.Call)]
-            listed |= {id(call.args[0]) for call in calls if ast.unparse(call.func) == "Method"}
+            listed |= {id(call.args[0]) for call in calls if ast.unparse(call.func) == "NamedMethod"}
         is_named = path.parent.name in ABOUT_METHODS
         for node in ast.walk(tree):
             if isinstance(node, ast.Constant) and not is_named and id(node) not in listed:

@@ -27,6 +27,7 @@ from in_numpy.tiny import (
     T,
     compare,
     copies,
+    decaying,
     message_bits,
 )
 
@@ -218,7 +219,7 @@ def test_delay_adaptive_sgd(run, schedule, threshold=N, rule="proportional"):
 
 
 @compare(
-    {"local_steps": 2},
+    {"local_steps": 2, "step_size": decaying, "restarts_schedules": True},
     REAL
     | {
         "outer_optimizer": ADAMW,
@@ -228,7 +229,9 @@ def test_delay_adaptive_sgd(run, schedule, threshold=N, rule="proportional"):
         "members": MEMBERS,
     },
 )
-def test_fedbuff_sgd(run, local_steps, outer_optimizer=1.0, num_awaited=1, staleness_exponent=0.5, members=None):
+def test_fedbuff_sgd(
+    run, local_steps, outer_optimizer=1.0, num_awaited=1, staleness_exponent=0.5, members=None, restarts_schedules=False
+):
     xs, outer, lengths = [START], Optimizer(outer_optimizer), np.broadcast_to(local_steps, N)
     for t, workers, read_steps in rounds(run, "k_batch_async", num_awaited, lengths=lengths, members=members):
         delta, slots = 0, []
@@ -236,6 +239,7 @@ def test_fedbuff_sgd(run, local_steps, outer_optimizer=1.0, num_awaited=1, stale
             y, inner = xs[s], Optimizer(run.optimizer.rule)
             weight = (1 + t - s) ** -staleness_exponent / num_awaited
             for q in range(lengths[i]):
+                inner.schedule_steps[:] = q if restarts_schedules else t
                 y = y + inner(run.grad(y, i, repeat=list(workers[:k]).count(i) + q * num_awaited), y, i)
                 slots.append((weight, t - s, BITS * (q == lengths[i] - 1)))
             for _ in range(lengths[i], max(lengths)):

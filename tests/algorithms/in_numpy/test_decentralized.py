@@ -88,20 +88,26 @@ def test_decentlam_sgd(run, topology=RING, momentum=0.9, is_corrected=True):
         yield x.mean(0), {"bits_sent": BITS * num_receivers(w)}
 
 
-@compare(TIMETABLE | {"step_size": decaying}, REAL | {"is_lazy": False, "combine_first": True})
-def test_exact_diffusion_sgd(run, topology=RING, is_lazy=True, combine_first=False, period=1, first_exchange=None):
+@compare(
+    TIMETABLE | {"step_size": decaying},
+    REAL | {"is_lazy": False, "combine_first": True},
+    {"optimizer": ADAMW, "follows_schedule": False},
+)
+def test_exact_diffusion_sgd(
+    run, topology=RING, is_lazy=True, combine_first=False, period=1, first_exchange=None, follows_schedule=True
+):
     w = (np.eye(N) + topology.mixing_matrix) / 2 if is_lazy else topology.mixing_matrix
     x, duals, length = copies(), 0, 0
     for t in run:
         u = run.updates(x)
-        length += run.step_size(t)
+        length += run.alpha(t, follows_schedule)
         if not combine_first:
-            x = x + u - run.step_size(t) * duals
+            x = x + u - run.alpha(t, follows_schedule) * duals
         if due := is_due(t + 1, period, first_exchange):
             duals = duals + (x - w @ x) / length
             x, length = w @ x, 0
         if combine_first:
-            x = x + u - run.step_size(t) * duals
+            x = x + u - run.alpha(t, follows_schedule) * duals
         yield x.mean(0), {"bits_sent": BITS * due * num_receivers(w)}
 
 
@@ -123,16 +129,19 @@ AS_IF_UNBIASED = HALF._replace(variance_factor=lambda _: 2.0)
     {"compressor": HALF, "step_size": decaying},
     {"compressor": AS_IF_UNBIASED},
     REAL | {"compressor": HALF, "consensus_step_size": 0.6, "reference_step_size": 0.7},
+    {"optimizer": ADAMW, "follows_schedule": False, "compressor": HALF},
 )
-def test_lead_sgd(run, compressor, topology=RING, consensus_step_size=None, reference_step_size=None):
+def test_lead_sgd(
+    run, compressor, topology=RING, consensus_step_size=None, reference_step_size=None, follows_schedule=True
+):
     gamma, eta = (0.5 / 4, 1.0) if compressor is HALF else (1 / 7, 1 / 3)
     x, h, duals, w = copies(), copies(), 0, topology.mixing_matrix
     for t in run:
-        y = x + run.updates(x) - run.step_size(t) * duals
+        y = x + run.updates(x) - run.alpha(t, follows_schedule) * duals
         estimates = h + run.compress(compressor, y - h)
         r = (consensus_step_size or gamma) / 2 * (estimates - w @ estimates)
         x = y - r
-        duals = duals + r / run.step_size(t)
+        duals = duals + r / run.alpha(t, follows_schedule)
         h = h + (reference_step_size or eta) * (estimates - h)
         yield x.mean(0), {"bits_sent": message_bits(compressor) * num_receivers(w)}
 

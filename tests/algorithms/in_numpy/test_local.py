@@ -219,14 +219,18 @@ def test_federated_averaging_sgd(
         yield q @ x, {"weights": q, "bits_sent": BITS * due}
 
 
-@compare(TIMETABLE | {"step_size": decaying}, {"optimizer": ADAMW, "num_sampled": 3, "server_step_size": 0.7})
-def test_scaffold_sgd(run, period=8, first_exchange=None, num_sampled=N, server_step_size=1.0):
+@compare(
+    TIMETABLE | {"step_size": decaying},
+    {"optimizer": ADAMW, "num_sampled": 3, "server_step_size": 0.7},
+    {"optimizer": ADAMW, "follows_schedule": False, "period": 3},
+)
+def test_scaffold_sgd(run, period=8, first_exchange=None, num_sampled=N, server_step_size=1.0, follows_schedule=True):
     z, q, length = START, np.zeros((N, D)), 0
     x, workers = copies(z, num_sampled), participants(KEY, num_sampled)
     for t in run:
         run.optimizer.schedule_steps[:] = t
-        x = x + run.updates(x, workers) + run.step_size(t) * (q[workers] - q.mean(0))
-        length += run.step_size(t)
+        x = x + run.updates(x, workers) + run.alpha(t, follows_schedule) * (q[workers] - q.mean(0))
+        length += run.alpha(t, follows_schedule)
         if due := is_due(t + 1, period, first_exchange):
             q[workers] += (z - x) / length - q.mean(0)
             z = z + server_step_size * (x.mean(0) - z)
@@ -234,13 +238,17 @@ def test_scaffold_sgd(run, period=8, first_exchange=None, num_sampled=N, server_
         yield x.mean(0), {"bits_sent": BITS * due}
 
 
-@compare({"step_size": decaying}, {"optimizer": ADAMW, "mean_period": 2.5})
-def test_scaffnew_sgd(run, mean_period=8.0):
+@compare(
+    {"step_size": decaying},
+    {"optimizer": ADAMW, "mean_period": 2.5},
+    {"optimizer": ADAMW, "follows_schedule": False, "mean_period": 2.5},
+)
+def test_scaffnew_sgd(run, mean_period=8.0, follows_schedule=True):
     x, duals = copies(), 0
     for t in run:
-        x = x + run.updates(x) - run.step_size(t) * duals
+        x = x + run.updates(x) - run.alpha(t, follows_schedule) * duals
         if due := bool(jax.random.bernoulli(run.keys.schedule, 1 / mean_period)):
-            duals = duals + (x - x.mean(0)) / (run.step_size(t) * mean_period)
+            duals = duals + (x - x.mean(0)) / (run.alpha(t, follows_schedule) * mean_period)
             x = copies(x.mean(0))
         yield x.mean(0), {"bits_sent": BITS * due}
     assert np.any(duals)

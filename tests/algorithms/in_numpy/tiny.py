@@ -157,6 +157,10 @@ class Run:
             self.slots = []
             yield t
 
+    def alpha(self, t, follows_schedule):
+        """Return the α of a correction: for `ADAMW`, its first update for a gradient of 1, 1/(1 + ε) of its rate."""
+        return decaying(np.asarray(t)) / 1.5 if self.optimizer.rule is ADAMW and follows_schedule else self.step_size(t)
+
     def step_size(self, t):
         """Return α_t; 1 for another optimiser, with which corrections are in parameter units."""
         rule = self.optimizer.rule

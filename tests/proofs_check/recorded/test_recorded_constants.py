@@ -201,7 +201,7 @@ def test_a_statement_of_ones_own_reads_the_arrays(change, verdict, reason, folde
     flags = ["check", "run.npz", "--statement", "./fast.py", "--json", "run.json", "--html", "run.html"]
     with pytest.raises(SystemExit) as stopped:
         cli.main(flags)
-    assert stopped.value.code == (verdict == "violated")
+    assert stopped.value.code == {"violated": 1, "undecided": 3}.get(verdict, 0)
     written = json.loads((folder / "run.json").read_text(encoding="utf-8"))
     (record,) = [each for each in written["statements"] if each["id"] == "fast"]
     assert record["verdict"] == verdict
