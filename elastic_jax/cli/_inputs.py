@@ -94,8 +94,8 @@ def sizes_as_weights(
     for folder in folders:
         if has_equal_weights(run_folder.read_run_record(folder)):
             raise ValueError(
-                f"{folder} was begun with equal worker_weights; to continue with them, add --set worker_weights=None, "
-                "and to weight clients by their examples, give another --run-dir"
+                f"{folder} was begun with equal worker_weights; to continue with them, give it as --run-dir, with "
+                "--set worker_weights=None. To weight clients by their examples, give another --run-dir"
             )
     print(
         f"worker_weights: clients count by their {min(sizes)} to {max(sizes)} examples, as in weighted_objective, but "

@@ -13,6 +13,7 @@ from types import SimpleNamespace
 import documented
 import optax
 import pytest
+from any_optimizer import build_of
 from commands import exit_status
 from wording import says
 
@@ -376,7 +377,7 @@ def test_every_part_of_every_variant_can_be_written_as_text(variant):
         if set(hints.of_argument(build, name)) <= plain:
             continue
         made = by_name.assignments([f"{name}={PARTS_AS_TEXT[name]}"], flag="--set")
-        assert build(print, num_workers=4, **made).num_workers == 4
+        assert build_of(algorithms.variant(variant))(print, num_workers=4, **made).num_workers == 4
 
 
 @pytest.mark.slow

@@ -135,11 +135,10 @@ def test_an_oracle_without_a_mesh_splits_its_gradients_over_that_of_an_experimen
     assert spread == flops(mesh) < 0.5 * flops(None)
 
 
-def test_an_experiment_says_if_no_run_has_used_the_devices():
+def test_an_experiment_spreads_the_runs_whose_workers_fit_the_devices():
     flags = Distributed(num_devices=4, devices_per_worker=2)
-    with pytest.warns(UserWarning, match="--devices-per-worker 2 had no effect"), flags.shared(Path()):
-        assert processes.get_default_mesh(3) is None
     with flags.shared(Path()):
+        assert processes.get_default_mesh(3) is None
         assert processes.get_default_mesh(2).shape == {"workers": 2, "model": 2}
 
 

@@ -63,12 +63,14 @@ def test_federated_presets_weight_clients_by_their_examples(command, capsys):
 
 
 @pytest.mark.parametrize("command", COMMANDS)
-def test_a_stored_run_keeps_its_equal_weights(command, monkeypatch):
+def test_a_stored_run_continues_with_equal_weights_only_if_they_are_named(command, monkeypatch, capsys):
+    command = (*command, "--run-dir", "stored")
     with monkeypatch.context() as earlier:
         earlier.setattr(_inputs, "sizes_as_weights", lambda *_, **__: {})
         assert final_x(*command) == 5
-    with pytest.warns(UserWarning, match="begun with equal worker_weights"):
-        assert final_x(*command) == 5
+    assert exit_status(*command, *FEDAVG, "--problem", "./two_clients.py") == 2
+    assert "worker_weights=None" in capsys.readouterr().err
+    assert final_x(*command, "--set", "worker_weights=None") == 5
 
 
 @pytest.mark.parametrize("command", COMMANDS)

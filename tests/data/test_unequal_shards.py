@@ -74,8 +74,14 @@ def test_shards_take_the_memory_of_their_examples_also_while_they_are_made(alpha
 def test_an_objective_and_its_gradient_take_the_operations_of_equal_shards(name, monkeypatch):
     monkeypatch.setattr(finite_sum, "LARGEST_SOLVED", 0)
     digits = data.load("digits")
-    targets = digits.train_targets % (2 if name == "nonconvex_logistic" else 10)
-    dataset = digits._replace(train_targets=targets, workers=owners(len(targets), 100, 0.5))
+    num_classes = 2 if name == "nonconvex_logistic" else 10
+    targets = digits.train_targets % num_classes
+    dataset = digits._replace(
+        train_targets=targets,
+        test_targets=digits.test_targets % num_classes,
+        num_classes=num_classes,
+        workers=owners(len(targets), 100, 0.5),
+    )
     unequal = partial(problems.problem(name).build, num_workers=100, batch_size=2, dataset=dataset)
     make = partial(unequal, split="iid")
     equal, packed, padded = make(), without_padding(unequal), unequal()

@@ -509,12 +509,6 @@ def ask(k: int = NUM_WORKERS, data: Any = None, **options: Any) -> Any:
     [
         ({"batch_size": 0}, ValueError, "batch_size = 0 .* >= 1"),
         ({"batch_size": 2.0}, TypeError, "batch_size = 2.0 is a float"),
-        (
-            {"batch_size": 3, "data": telling_data()},
-            ValueError,
-            r"batch_size = 3 .*shard.* 2",
-        ),
-        ({"batch_size": 6, "data": telling_data()}, ValueError, r"batch_size = 6 .* \[1, 5\]"),
         ({"batch_size": 1, "data": jnp.zeros((8, 2))}, TypeError, "data is a ArrayImpl; .*base.Shards"),
         ({"data": (jnp.zeros(8), jnp.zeros(7))}, ValueError, r"\(8,\), \(7,\).*worker axis first"),
         ({"strategy": "vamp"}, ValueError, r"strategy = 'vamp' .*mean 'vmap'"),

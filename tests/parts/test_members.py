@@ -126,7 +126,7 @@ def test_dates_that_can_be_misread_are_reported(tmp_path):
     with pytest.raises(ValueError, match=r"line 2: .*day.*month"):
         members.from_csv(log, num_workers=1)
     log.write_text("worker,start,end\n0,45688.375,45690.5\n")
-    with pytest.warns(UserWarning, match=r"start = 45688.375 .*seconds.*spreadsheet"):
+    with pytest.raises(ValueError, match=r"start = 45688.375 .*seconds.*spreadsheet"):
         members.from_csv(log, num_workers=1)
 
 

@@ -147,5 +147,5 @@ def test_a_fit_that_cannot_be_relied_on_warns(fit):
         fit(output(8, sizes=SIZES[:5]))
     with pytest.warns(UserWarning, match=r"fit.*poorly"):
         fit("bytes,seconds\n1e3,0.001\n1e5,0.1\n1e6,1\n1e7,2\n1e9,10\n", num_workers=4)
-    with pytest.warns(UserWarning, match=r" 4 ranks.*busbw.* 1.88 "):
+    with pytest.raises(ValueError, match=r" 4 ranks.*busbw.* 1.88 "):
         fit(output(4, factor=1.875))
