@@ -1038,7 +1038,7 @@ def _choose_duration_column(
             workers, totals, steps = np.stack(block)[:, np.argsort(block[0], kind="stable")]
             changes, steps = np.stack([np.diff(totals), steps[1:]])[:, np.diff(workers) == 0]
             if _is_rising(changes, 1) and changes.clip(0).sum() >= 0.8 * steps.sum():  # totals may be rounded
-                return candidate
+                return times._replace(names=(name,))
     return times
 
 

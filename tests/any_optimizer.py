@@ -1,4 +1,4 @@
-"""Build variants with optimisers that some of them refuse by default."""
+"""Build variants with optimisers and parameters that some of them refuse by default."""
 
 import inspect
 from functools import partial
@@ -8,3 +8,8 @@ def build_of(module):
     """Return a variant's `build`, with `own_optimizers=True` if it has that argument."""
     is_taken = "own_optimizers" in inspect.signature(module.build).parameters
     return partial(module.build, own_optimizers=True) if is_taken else module.build
+
+
+def by_names(module):
+    """Return the argument with which a variant takes the layers of a small dict in the order of their names."""
+    return {"leaf_order": "names"} if "leaf_order" in inspect.signature(module.build).parameters else {}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from any_optimizer import by_names
 import functools
 from collections.abc import Mapping
 from typing import Any, NamedTuple
@@ -101,7 +102,8 @@ def run(
         **options: of `oracles.from_loss`.
     """
     oracle = make_oracle(mesh=oracle_mesh, **options)
-    algorithm = algorithms.variant(variant).build(oracle, num_workers=NUM_WORKERS, **(parts or {}))
+    module = algorithms.variant(variant)
+    algorithm = module.build(oracle, num_workers=NUM_WORKERS, **by_names(module) | (parts or {}))
     key, keys = make_keys(implementation, mesh)
     state, data, shardings = algorithm.init(key, make_params(dtype)), make_data(dtype, mesh), None
     if mesh is not None:

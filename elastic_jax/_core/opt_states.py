@@ -156,7 +156,9 @@ def _trace_fixed_leaves(
             break
 
     state_leaves = zip(are_named, values, jax.tree.leaves(state), strict=True)
-    are_read = _engine.jaxprs.needed_arguments(update, [True] * len(update.out_avals))
+    are_read = [True] * len(leaf_types)
+    if _engine.is_available("pruning"):
+        are_read = _engine.jaxprs.needed_arguments(update, [True] * len(update.out_avals))
     return Fixed(
         unread=tuple(not is_read for is_read in are_read[: len(leaf_types)]),
         updates=tuple(value == 0 for value in results[: len(leaf_types)]),

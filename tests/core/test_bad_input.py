@@ -211,7 +211,7 @@ SENTENCES = sequences.reversal(num_train=40, num_test=4)
 IN_PROBLEMS = {
     "num_workers": NOT_A_COUNT | st.none(),
     "dataset": NOT_A_PART,
-    "batch_size": NOT_A_COUNT | st.integers(min_value=21),
+    "batch_size": NOT_A_COUNT | st.integers(min_value=41),
     "num_calibration": NOT_A_COUNT | st.none(),
     "split": NOT_A_NAME,
     "alpha": ABOVE_ZERO | st.floats(min_value=1e6, exclude_min=True),

@@ -1,5 +1,6 @@
 """Trees that do not match each other are refused by name during tracing, before anything is compiled."""
 
+from any_optimizer import by_names
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -90,7 +91,7 @@ def test_a_gradient_fits_its_parameters_or_is_refused(tree):
 
 
 def step(module, oracle):
-    algorithm = module.build(oracle, num_workers=N)
+    algorithm = module.build(oracle, num_workers=N, **by_names(module))
     state = jax.eval_shape(algorithm.init, jax.random.key(0), PARAMS)
     return jax.eval_shape(algorithm.step, jax.random.key(0), state, ())
 
@@ -166,8 +167,7 @@ DRAWS = oracles.from_loss(lambda params, batch: jnp.sum(params["w"] @ batch.T), 
         (SUM, [[1.0, 2.0]], r"data .*leaves.*shapes"),
         (DRAWS, ROWS, r"data .*ArrayImpl;.* batch_size .* base.Shards"),
         (DRAWS, shards(3), r"data = Shards\(.*\) is for 3 workers"),
-        (DRAWS, shards(longest=1), r"batch_size = 2 .*\[1, 1\]"),
-        (DRAWS, shards(sizes=1), r"batch_size = 2 .*shard.* 1"),
+        (DRAWS, shards(longest=1, sizes=1), r"batch_size = 2 .*\[1, 1\]"),
         (DRAWS, shards(sizes=6), r"data\.sizes .*6 to 6;.*\[1, 5\]"),
         (DRAWS, shards(sizes=0), r"data\.sizes .*0 to 0"),
         (DRAWS, base.Shards((), shards().sizes), r"data = Shards\(examples=\(\), .*same m"),

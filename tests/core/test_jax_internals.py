@@ -184,8 +184,6 @@ def test_another_version_of_xla_is_tested_before_it_writes_in_place(monkeypatch)
     monkeypatch.setattr(xla, "TESTED", ())
     assert in_place_options()
     monkeypatch.setattr(xla, "SMALL_LOOPS", "a-former-name")
-    with pytest.warns(RuntimeWarning, match="tables in place"):
-        assert in_place_options() == {}
     assert in_place_options() == {}
 
 

@@ -138,7 +138,7 @@ def test_a_pair_may_begin_with_a_hash_and_contain_other_line_separators(tmp_path
 def test_step_times_are_not_taken_for_arrivals(tmp_path):
     with pytest.raises(ValueError, match="reads durations"):
         read("arrivals", tmp_path, b"worker,seconds\n" + b"0,0.25\n1,0.26\n" * 2)
-    with pytest.warns(UserWarning, match="reads durations"):
+    with pytest.raises(ValueError, match="reads durations"):
         read("arrivals", tmp_path, b"worker,seconds\n" + b"0,0.25\n1,0.25\n" * 2)
 
 
@@ -156,10 +156,8 @@ def test_seconds_since_the_start_are_not_taken_for_step_times(seed, tmp_path):
     workers = {("worker", "rank")[seed % 2]: np.indices(steps.shape)[0]}
     name, factor = [("step_time_s", 1), ("step_time_ms", 1e3), ("duration (us)", 1e6)][seed % 3]
     elapsed = steps.cumsum(axis=1) - steps + rng.choice([0, 100, 1.7e9])
-    with pytest.warns(UserWarning, match="each of .* is read"):
-        np.testing.assert_allclose(step_times(path, **workers, seconds=elapsed, **{name: factor * steps}), steps)
-    with pytest.warns(UserWarning, match="'seconds' is read"):
-        np.testing.assert_allclose(step_times(path, **workers, seconds=steps, time_s=elapsed), steps)
+    np.testing.assert_allclose(step_times(path, **workers, seconds=elapsed, **{name: factor * steps}), steps)
+    np.testing.assert_allclose(step_times(path, **workers, seconds=steps, time_s=elapsed), steps)
     with pytest.raises(ValueError, match="like seconds"):
         step_times(path, **workers, seconds=elapsed + 1)
     np.testing.assert_allclose(step_times(path, **workers, seconds=steps), steps)

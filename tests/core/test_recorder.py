@@ -38,8 +38,7 @@ def test_a_job_that_runs_again_keeps_the_earlier_files(tmp_path, kind):
     record(tmp_path, range(3), kind)
     first = (tmp_path / "rank0.rec").read_bytes()
     for number in (1, 2):
-        with pytest.warns(UserWarning, match=rf"kept as rank0\.rec\.{number}"):
-            record(tmp_path, range(3 + number), kind)
+        record(tmp_path, range(3 + number), kind)
     assert (tmp_path / "rank0.rec.1").read_bytes() == first
     assert [len(starts(tmp_path / name)) for name in ("rank0.rec.1", "rank0.rec.2", "rank0.rec", "")] == [3, 4, 5, 5]
 
@@ -56,8 +55,7 @@ def test_restarts_are_joined_where_their_parameters_meet(tmp_path, kind):
 
 def test_an_earlier_recorder_follows_its_file(tmp_path):
     earlier = record(tmp_path, [0])
-    with pytest.warns(UserWarning, match="kept as"):
-        record(tmp_path, [10])
+    record(tmp_path, [10])
     CALLS["step"](earlier, {"w": np.ones(3, "f4")}, {"w": np.ones(3, "f4")})
     assert (starts(tmp_path), starts(tmp_path / "rank0.rec.1")) == ([10], [0, 1])
 

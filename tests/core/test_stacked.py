@@ -1,5 +1,6 @@
 """Stacked arithmetic agrees with numpy for each leaf, keeps dtypes, and returns NaN for rows out of range."""
 
+import inspect
 from functools import partial
 
 import jax
@@ -202,6 +203,8 @@ def test_elements_and_bytes_are_counted():
 def test_optimisers_may_use_the_loss(name, as_users_run):
     """`reduce_on_plateau` needs its value to lower the step size when the loss stops improving."""
     optimizer = optax.chain(optax.sgd(0.1), optax.contrib.reduce_on_plateau(patience=1, factor=0.5))
-    algorithm = build_of(algorithms.variant(name))(settings.oracle, num_workers=4, optimizer=optimizer)
+    build = build_of(algorithms.variant(name))
+    unfollowed = {"follows_schedule": False} if "follows_schedule" in inspect.signature(build).parameters else {}
+    algorithm = build(settings.oracle, num_workers=4, optimizer=optimizer, **unfollowed)
     state = jax.eval_shape(algorithm.init, jax.random.key(0), settings.params(jnp.float32))
     assert jax.eval_shape(algorithm.step, jax.random.key(0), state, settings.quadratics(4))

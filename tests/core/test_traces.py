@@ -270,17 +270,11 @@ def test_what_has_one_reading_is_read(name, text, expected, tmp_path):
     assert READERS[name].read(tmp_path / "some.csv") == expected
 
 
-@pytest.mark.parametrize(
-    ("text", "message", "expected"),
-    [
-        ("rank,seconds,step_time_ms\n0,7,500\n", "line 1: each of .* 'step_time_ms' is read", [[0.5]]),
-        ("worker,seconds,step_time_ms\n0,7,500\n", "line 1: each of .* 'seconds' is read", [[7]]),
-    ],
-)
-def test_a_reading_by_convention_is_reported(text, message, expected, tmp_path):
-    (tmp_path / "some.csv").write_text(text)
-    with pytest.warns(UserWarning, match=message):
-        assert times(tmp_path / "some.csv") == expected
+@pytest.mark.parametrize("heading", ["rank", "worker"])
+def test_two_columns_that_could_be_the_durations_are_refused(heading, tmp_path):
+    (tmp_path / "some.csv").write_text(f"{heading},seconds,step_time_ms\n0,7,500\n")
+    with pytest.raises(ValueError, match=r"line 1: each of .*step_time_ms.* rename"):
+        times(tmp_path / "some.csv")
 
 
 @pytest.mark.parametrize("text", ['worker,seconds\n0,"1,250"\n0,"2,400"\n', "worker;seconds\n0;1.250\n"])

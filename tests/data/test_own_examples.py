@@ -42,8 +42,7 @@ def test_workers_get_the_rows_that_they_own(load, name):
     assert (shards.sizes.tolist(), shards.examples[0][1, :2, 0].tolist()) == ([6, 2], [6.5, 7.5])
     with pytest.raises(ValueError, match="num_workers = 3; it must be 2"):
         build(num_workers=3, split="by_worker", **given)
-    with pytest.warns(UserWarning, match="ignores the workers"):
-        build(num_workers=2, **given)
+    assert build(num_workers=2, **given).data.sizes.tolist() == [6, 2]
 
 
 @pytest.mark.parametrize(

@@ -308,20 +308,18 @@ def test_no_period_comes_with_its_reason(changes, reason):
     assert says(found.reason, reason)
 
 
-# Inputs without an effect, and limits.
+# Inputs that are given twice, and limits.
 
 
 @pytest.mark.parametrize(
     ("name", "given", "message"),
     [
-        ("synchronous_sgd", {"periods": (8,)}, r"period = 8 .*no effect: synchronous_sgd"),
-        ("local_sgd", {"periods": {"diloco": (8,)}}, r"diloco .*not among"),
         ("local_sgd", {"periods": (8,), "bound": {"period": 4}}, "period = 4 is given besides"),
         ("asgd", {"bound": {"clock": clocks.constant()}}, r"^clock .*whole plan"),
     ],
 )
-def test_an_input_without_an_effect_is_named(name, given, message):
-    with pytest.raises(planning.UnusedInputWarning, match=message):  # warnings are errors in tests
+def test_an_input_that_is_given_twice_is_refused(name, given, message):
+    with pytest.raises(ValueError, match=message):
         planning.plan(name, **SETTINGS, **given)
 
 

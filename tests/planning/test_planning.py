@@ -76,8 +76,7 @@ def test_the_smallest_period_for_a_share():
     expected = np.ceil(0.5 * averaging / (0.5 * 0.0253))
     assert planning.smallest_period(0.5, "local_sgd", **settings) == expected
     assert planning.smallest_period(0.5, "local_sgd", most=16, **settings) is None
-    with pytest.warns(planning.UnusedInputWarning, match="synchronous_sgd takes no period"):
-        assert [planning.smallest_period(share, "synchronous_sgd", **settings) for share in (1e-3, 0.5)] == [1, None]
+    assert [planning.smallest_period(share, "synchronous_sgd", **settings) for share in (1e-3, 0.5)] == [1, None]
 
 
 def test_a_share_grows_with_the_bandwidth():

@@ -1,6 +1,6 @@
 """A half-precision model is trained with a float32 state, and counted and returned in its own dtypes."""
 
-import inspect
+from any_optimizer import by_names
 
 import jax
 import jax.numpy as jnp
@@ -117,9 +117,8 @@ PARTS = {
     ids=[*algorithms.variants(), *PARTS],
 )
 def test_bits_are_counted_as_in_pure_half_precision(name, arguments):
-    build = algorithms.variant(name).build
-    order = {"leaf_order": "names"} if "leaf_order" in inspect.signature(build).parameters else {}
-    algorithm = build(ORACLE, num_workers=4, **arguments, **order)
+    module = algorithms.variant(name)
+    algorithm = module.build(ORACLE, num_workers=4, **arguments, **by_names(module))
 
     def bits(algorithm):
         def step(state, t):
