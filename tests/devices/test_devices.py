@@ -7,6 +7,7 @@ import os
 import re
 import subprocess
 import sys
+from functools import partial
 from types import SimpleNamespace
 from typing import NamedTuple
 
@@ -16,6 +17,7 @@ import numpy as np
 import optax
 import pytest
 import trajectories
+from any_optimizer import by_names
 from jax.sharding import AxisType, Mesh, PartitionSpec
 
 from elastic_jax import algorithms, base, devices, mixings, oracles, topologies
@@ -132,7 +134,8 @@ def test_only_the_stacked_fields_are_split(mesh):
 def test_every_field_with_one_row_per_worker_is_split(variant, key):
     """The worker axis of a leaf whose size grows with n must be annotated, or every device would hold all of it."""
     oracle, mesh = oracles.from_loss(trajectories.loss, batch_size=2), devices.make_mesh(2)
-    build = algorithms.variant(variant).build
+    module = algorithms.variant(variant)
+    build = partial(module.build, **by_names(module))
     few, many = (
         jax.eval_shape(build(oracle, num_workers=n).init, key, trajectories.make_params("float32")) for n in (8, 16)
     )

@@ -6,6 +6,7 @@ import jax
 import jax.numpy as jnp
 import pytest
 import trajectories
+from any_optimizer import by_names
 from jax import lax
 from jax.extend.core import primitives
 
@@ -123,7 +124,8 @@ def test_no_variant_rounds_outside_the_network(variant, key):
 
     params, data = trajectories.make_params("float32"), trajectories.make_data("float32")
     oracle = oracles.from_loss(loss, batch_size=2)
-    algorithm = algorithms.variant(variant).build(oracle, num_workers=trajectories.NUM_WORKERS)
+    module = algorithms.variant(variant)
+    algorithm = module.build(oracle, num_workers=trajectories.NUM_WORKERS, **by_names(module))
     program = jax.make_jaxpr(lambda: algorithm.step(key, algorithm.init(key, params), data))()
     products = [each for each in equations(program.jaxpr) if each.primitive.name in PRODUCTS]
     assert [each for each in products if is_rounded(each.invars[0].aval, each.params["precision"])] == []

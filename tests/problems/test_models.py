@@ -169,7 +169,7 @@ def test_a_random_loss_trains_with_keys_and_is_measured_without(key):
     [
         ({"dataset": CIFAR, "examples": np.ones(4)}, r"one of dataset.*examples"),
         ({}, r"one of dataset.*examples"),
-        ({"examples": np.ones(9), "batch_size": 5}, r"batch_size = 5 .*\[1, 4\]"),
+        ({"examples": np.ones(9), "batch_size": 10}, r"batch_size = 10 .*\[1, 9\]"),
         ({"examples": np.ones(9), "batch_size": 4, "block_size": 0}, "block_size = 0"),
         ({"examples": np.ones(1), "batch_size": 1}, "num_workers = 2"),
     ],

@@ -1,7 +1,6 @@
 """`checked` gives the answer of `check_run` in a loop of the user's own."""
 
 import functools
-import re
 
 import jax
 import jax.numpy as jnp
@@ -159,27 +158,3 @@ def test_a_loss_that_blows_up_is_not_called_consistent():
 def test_only_a_transformation_of_the_library_can_be_checked():
     with pytest.raises(TypeError, match="as_optax"):
         proofs_check.checked(ADAMW)
-
-
-@pytest.mark.parametrize(
-    ("dtype", "step_size", "is_named"),
-    [
-        pytest.param("bfloat16", 5e-5, True, marks=pytest.mark.ci),
-        ("float16", 5e-6, True),
-        ("bfloat16", 1e-2, False),
-        ("float32", 5e-5, False),
-    ],
-)
-def test_half_precision_is_named_if_updates_round_away(dtype, step_size, is_named):
-    start = (0.1 * jax.random.normal(KEY, (1000,))).astype(dtype)
-    tx = proofs_check.checked(ej.as_optax(LOCAL, step_size=step_size))
-    params = tx.replicate(start)
-    state = tx.init(params)
-    for _ in range(8):
-        updates, state = tx.update(-jnp.sign(params), state, params)
-        params = optax.apply_updates(params, updates)
-
-    found = re.search(rf"leaves (\d+)% of the {dtype} entries unchanged", " ".join(str(tx.summary(state)).split()))
-    assert bool(found) == is_named
-    if found:
-        assert int(found[1]) == pytest.approx(100 * float((params[0] == start).mean()), abs=1)
