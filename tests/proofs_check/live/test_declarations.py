@@ -82,7 +82,7 @@ def renamed(name, algorithm, monkeypatch):
         text = ast.get_source_segment(source, node)
         if text.startswith("class State"):
             text = re.sub(rf"(?m)^    ({pattern}):", lambda found: f"    {names[found[1]]}:", text)
-        elif text.startswith(("ROUTE", "INVARIANTS")):
+        elif text.startswith(("ROUTE", "INVARIANTS", "ADDED")):
             text = re.sub(rf'"({pattern})"', lambda found: f'"{names[found[1]]}"', text)
         statements.append(ast.unparse(node) if getattr(node, "decorator_list", None) else text)
     copy = module_from("\n".join(statements), monkeypatch)
