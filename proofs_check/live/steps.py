@@ -35,8 +35,9 @@ def is_finite(step: Step, *, fields: Sequence[str] = ()) -> StepComparison:
     Large tables are left out: a row reaches x or a view when it is next read.
     """
     state = stored.unwrap_sweep_state(step.new_state)
-    large = frozenset() if step.audit is None else step.audit.plan.fields
-    of_state = (rounding.has_finite_rows(step, getattr(state, name)) for name in fields if name not in large)
+    most = max(ledger.MOST_ROWS, 2 * len(step.info.workers)) * stacked.num_elements(step.params)
+    trees = (getattr(state, name) for name in fields)
+    of_state = (rounding.has_finite_rows(step, tree) for tree in trees if stacked.num_elements(tree) <= most)
     of_views = rounding.are_finite(step, step.info.views, step.info.workers)
     of_params = (rounding.are_finite(step, params) for params in (step.params, step.new_params))
     return rounding.worst(of_views, *of_params, *of_state)

@@ -165,5 +165,7 @@ def test_a_stored_folder_is_resumed(archive, name, tmp_path, monkeypatch, capsys
     skipped = {"verdict": "skipped", "num_steps": 0}  # and its checks
     commit = archive.name.removeprefix("commands_").removesuffix(".tar.xz")
     newer_checks = ADDED_SINCE.get(SAME_CHECKS.get(commit, commit), ADDED_SINCE["9eb5528"] | OF_ROUTES)
+    if commit in ADDED_SINCE:  # the variants of these commands have long declared their optimiser states
+        newer_checks = newer_checks - {"optimizers"}
     proofs = [check | skipped if check["statement"] in newer_checks else check for check in expected["proofs"]]
     assert_close(found, expected | {"proofs": proofs}, rtol=1e-3, atol=1e-5)  # machines round differently

@@ -202,7 +202,7 @@ SETTINGS: dict[str, tuple[base.Algorithm, dict[str, tuple[Any, str]]]] = {
         },
     ),
     "stages of a pipeline": (
-        build("pipeline_sgd", prediction=1.0),
+        build("pipeline_sgd", prediction=1.0, leaf_order="names"),
         {
             "wrong staleness": (add_staleness(1), "PL:I1"),
             "wrong views": (scale_info("views", 1.001), "PL:I1"),

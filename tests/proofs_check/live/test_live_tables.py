@@ -194,7 +194,7 @@ def test_no_false_alarm(name: str, how: str) -> None:
     """A device that fetches a row from another turns -0 into 0."""
     mesh = devices.make_mesh(4) if how == "mesh" else None
     params = jax.tree.map(lambda leaf: -leaf.astype(jnp.float32 if mesh else how), PARAMS)
-    algorithm = build(name, oracles.from_loss(loss, mesh=mesh))
+    algorithm = build(name, oracles.from_loss(loss, mesh=mesh))._replace(pure_half_precision=True)
     checks = live.checks(algorithm, params)
     measured = {live.NAME: live.metric(checks, 100)}
     result = run.run(
