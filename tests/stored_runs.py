@@ -77,7 +77,10 @@ def with_a_key(algorithm):
 
 
 def build(name, parts):
-    algorithm = algorithms.variants()[name.split()[0]].build(ORACLE, num_workers=NUM_WORKERS, **parts)
+    order = {"leaf_order": "names"} if name == "pipeline_sgd" else {}  # its `init` cannot read the forward pass
+    algorithm = algorithms.variants()[name.split()[0]].build(ORACLE, num_workers=NUM_WORKERS, **order | parts)
+    if name.endswith(HALF):
+        algorithm = algorithm._replace(pure_half_precision=True)
     return with_a_key(algorithm) if name.endswith(KEYED) else algorithm
 
 

@@ -9,6 +9,7 @@ must differ, and their schedules must follow the steps of the run.
 """
 
 import itertools
+import operator
 from collections.abc import Callable, Iterator
 from functools import lru_cache, partial
 from typing import Any, NamedTuple, TypeAlias
@@ -326,9 +327,14 @@ def at_step(
 
 def has_schedule(states: PyTree, optimizer: optax.GradientTransformation, params: PyTree) -> bool:
     """Return whether states have a count that `at_step` sets, or hyper-parameters that a user can set."""
-    now = at_step(states, jnp.int32(0), optimizer, params)
-    pairs = zip(jax.tree.leaves(states), jax.tree.leaves(now), strict=True)
-    return any(_are_named_hyperparams(states)) or any(old is not new for old, new in pairs)
+    are_set: list[bool] = []
+
+    def trace(states: PyTree) -> None:
+        now = at_step(states, jnp.int32(0), optimizer, params)
+        are_set.extend(map(operator.is_not, jax.tree.leaves(states), jax.tree.leaves(now)))
+
+    jax.eval_shape(trace, states)
+    return any(are_set) or any(_are_named_hyperparams(states))
 
 
 def _set_schedule_counts(

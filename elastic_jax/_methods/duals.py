@@ -28,13 +28,13 @@ import optax
 from jax import Array
 
 from elastic_jax import stacked
-from elastic_jax._core import opt_states
+from elastic_jax._core import opt_states, products, pytrees
 
 PyTree = Any
 
 
 def step_size_of(
-    step_size: Any, optimizer: optax.GradientTransformation, states: PyTree, params: PyTree, follows_schedule: bool
+    step_size: Any, optimizer: optax.GradientTransformation, states: PyTree, rows: PyTree, follows_schedule: bool
 ) -> Any:
     """Return α for the functions below: a number, a function of t, or None for 1.
 
@@ -44,7 +44,7 @@ def step_size_of(
         step_size: the step size of plain SGD, or None.
         optimizer: the workers' optimiser.
         states: its states, [n, ...]. Hyper-parameters that a user has set there count.
-        params: [...], the parameters. Only their ranks and dtypes matter.
+        rows: [k, ...], the parameters. Only their ranks and dtypes matter.
         follows_schedule: the argument of `build`.
 
     Raises:
@@ -52,6 +52,7 @@ def step_size_of(
     """
     if step_size is not None or not follows_schedule:
         return step_size
+    params = pytrees.row_shapes(rows)
     kinds = set(opt_states.type_names(states))
     has_schedule = opt_states.has_schedule(states, optimizer, params)
     if "ReduceLROnPlateauState" in kinds or (has_schedule and "MultiStepsState" in kinds):
@@ -64,7 +65,7 @@ def step_size_of(
 
 def _response(optimizer: optax.GradientTransformation, state: PyTree, params: PyTree, num_steps: Array) -> PyTree:
     """Return how far a fresh optimiser moves one entry of each leaf for a gradient of 1 in step t."""
-    zeros = jax.tree.map(lambda leaf: jnp.zeros((1,) * leaf.ndim, leaf.dtype), stacked.wide(params))
+    zeros = jax.tree.map(lambda leaf: jnp.zeros((1,) * leaf.ndim, products.wide_dtype(leaf.dtype)), params)
     fresh = opt_states.at_step(opt_states.replace_states(state, optimizer.init(zeros)), num_steps, optimizer, zeros)
     with_gradient, without = (
         opt_states.update_optimizer(optimizer, grad, fresh, zeros, jnp.zeros(()))[0]

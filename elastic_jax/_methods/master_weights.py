@@ -5,7 +5,7 @@ So the state accumulates in float32, and only what the model sees is rounded:
 
     g_t = g(round(v_t), ξ_t)
 
-Source: Micikevicius et al., Mixed Precision Training, ICLR 2018, arXiv 1710.03740 (second hand).
+Source: Micikevicius et al., Mixed Precision Training, ICLR 2018, arXiv 1710.03740 (recalled).
 """
 
 from __future__ import annotations

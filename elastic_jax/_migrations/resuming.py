@@ -57,9 +57,11 @@ def obstacles(config: Mapping[str, Any], records: Records, run: Mapping[str, Any
         if names and flag in flags:
             had = (stored.get("config") or {}).get(flag, ())
             flags[flag] = [text for text in flags[flag] if text in had or assignments.split(text)[0] not in names]
-    as_stored = records._replace(algorithm=rules.with_values(algorithm, old_values), config=flags)
+    is_guessed = rules.has_guessed_order(stored, algorithm, records.params, records.data)
+    stored_values = old_values | ({"leaf_order": "forward"} if is_guessed else {})
+    as_stored = records._replace(algorithm=rules.with_values(algorithm, stored_values), config=flags)
 
-    differences = _differences(config, as_stored, as_stored.whole() if old_values else {**run, "config": flags})
+    differences = _differences(config, as_stored, as_stored.whole() if stored_values else {**run, "config": flags})
     if differences and "checksums" not in config:
         differences = min(
             differences, *(_differences(config, each, each.whole()) for each in _bare(as_stored)), key=len

@@ -15,12 +15,13 @@ from jax import Array
 from elastic_jax import base
 from elastic_jax._core import descriptions
 from elastic_jax._io import assignments
+from elastic_jax._methods import layers
 from elastic_jax.base import Algorithm, Params
 from elastic_jax.run._storage import changes
 
 OLD_RULES = "old_rules"
 """Entry in which versions up to 0.6.0 list the old values with which they have resumed a run."""
-CHANGED_DEFAULTS = ("own_optimizers", "balanced", "pure_half_precision", "worker_weights")
+CHANGED_DEFAULTS = ("own_optimizers", "balanced", "pure_half_precision", "worker_weights", "leaf_order")
 """Arguments that a call has to name to get what a stored run got by default."""
 
 
@@ -36,6 +37,20 @@ def with_effective_balancing(run: Mapping[str, Any]) -> Mapping[str, Any]:
     if asked.get("balanced") is not True or run.get("arguments", {}).get("step_weights", ()) is not None:
         return run
     return {**run, "asked": {**run["asked"], "arguments": {**asked, "balanced": False}}}
+
+
+def has_guessed_order(run: Mapping[str, Any], algorithm: Algorithm, params: Params, data: Any) -> bool:
+    """Return whether a stored run asked for the forward order, but got that of the names, which the call names."""
+    stored = {**run.get("arguments", {}), **run.get("asked", {}).get("arguments", {})}
+    if stored.get("leaf_order") != "forward" or {**algorithm.asked, **algorithm.arguments}.get("leaf_order") != "names":
+        return False
+    forward = with_values(algorithm, {"leaf_order": "forward"})
+    key = jax.random.key(0)
+    try:
+        jax.eval_shape(lambda params, data: forward.step(key, forward.init(key, params), data), params, data)
+    except ValueError as error:
+        return layers.GUESSED in str(error)
+    return False
 
 
 def has_no_intercept(run: Mapping[str, Any]) -> bool:

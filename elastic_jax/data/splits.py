@@ -188,11 +188,10 @@ def partition(
     networks", ICML 2019, arXiv:1905.12022 (recalled), section 4: one Dirichlet draw for
     each label.
 
-    Source of "dirichlet_balanced": Li et al., "Federated learning on non-IID data silos"
-    (NIID-Bench), arXiv:2102.02079, and Vogels et al., RelaySGD, arXiv:2110.04175 (both
-    second hand, from code that follows them).
+    Source of "dirichlet_balanced": NIID-Bench, arXiv:2102.02079 (second hand); RelaySGD,
+    arXiv:2110.04175 (recalled), uses it too.
 
-    Source of "dirichlet_equal": Hsu, Qi, Brown, 2019, arXiv:1909.06335 (recalled). Their
+    Source of "dirichlet_equal": Hsu, Qi, Brown, 2019, arXiv:1909.06335 (second hand). Their
     α is c times ours.
 
     Source of "two_classes": McMahan et al., AISTATS 2017,

@@ -115,11 +115,11 @@ def test_what_is_read_outlives_a_donated_state():
 def test_half_precision_hits_the_views():
     tx = make()
     state = train(create(tx, tx.replicate(jax.tree.map(jnp.bfloat16, START))))
-    np.testing.assert_array_equal(state.params["kernel"], state.opt_state.variant.local_params["kernel"])
+    np.testing.assert_array_equal(state.params["kernel"], jnp.bfloat16(state.opt_state.variant.local_params["kernel"]))
 
 
 def test_half_precision_that_the_updates_have_widened_is_named():
-    tx = make()
+    tx = make(pure_half_precision=True)
     params = tx.replicate(jax.tree.map(jnp.bfloat16, START))
     with pytest.raises(ValueError, match=r"be bfloat16.*`optax.apply_updates`"):
         tx.update(params, tx.init(params), ej.stacked.wide(params))

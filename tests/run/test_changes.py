@@ -311,7 +311,7 @@ class Config:
 
 
 @pytest.mark.slow
-def test_an_experiment_warns_of_a_file_that_has_changed(tmp_path):
+def test_an_experiment_refuses_a_file_that_has_changed(tmp_path):
     def measure(value, is_read=True):
         np.savez(tmp_path / "own.npz", x=np.full((10, 1), value), y=np.arange(10) % 2)
         record.open_folder(tmp_path / "run", Config(), size="smoke")
@@ -321,7 +321,7 @@ def test_an_experiment_warns_of_a_file_that_has_changed(tmp_path):
     measure(1.0)
     with record.watching_inputs(tmp_path / "run"):
         data.load(tmp_path / "own.npz")
-    with pytest.warns(UserWarning, match=r"own\.npz has changed"):
+    with pytest.raises(ValueError, match=r"own\.npz has changed"):
         measure(2.0, is_read=False)  # all pieces are finished
 
 

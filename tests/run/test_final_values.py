@@ -129,8 +129,6 @@ EIGHT = optax.MultiSteps(optax.sgd(0.1), 8)
         (local_sgd.build, "first_exchange", 13, 12, "completes a period"),
         (partial(hierarchical_sgd.build, period=4), "global_period", 4, 3, "completes a period"),
         (local_sgd.build, "warmup_steps", 12, 3, "leaves its warm-up"),
-        (partial(presets.fedavg, optimizer=EIGHT), "period", 4, 8, "applies an update"),
-        (partial(fedbuff_sgd.build, optimizer=EIGHT), "local_steps", 7, 8, "applies an update"),
         (partial(presets.fedopt, server_optimizer=EIGHT), "period", 2, 1, "changed the server's model"),
     ],
 )
@@ -142,12 +140,21 @@ def test_a_run_says_if_it_never_does_what_its_method_is_for(build, name, idle, w
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(("build", "name"), [(presets.fedavg, "period"), (fedbuff_sgd.build, "local_steps")])
+def test_a_reset_between_two_accumulated_updates_is_refused(build, name):
+    for length in (4, 12):
+        with pytest.raises(ValueError, match=rf"^{name} = {length}, .*MultiSteps.* multiple of the 8 "):
+            train(build(ORACLE, num_workers=4, optimizer=EIGHT, **{name: length}), 12)
+    train(build(ORACLE, num_workers=4, optimizer=EIGHT, **{name: 8}), 12)
+
+
+@pytest.mark.slow
 @pytest.mark.usefixtures("as_users_run")
 def test_server_steps_that_round_away_are_reported():
     build, start = partial(presets.fedadam, ORACLE, num_workers=4), jnp.ones(2, jnp.bfloat16)
     with pytest.warns(UserWarning, match=r"server.* 100% .*bfloat16"):
-        train(build(server_step_size=1e-3), 12, start, seeds=2)
-    train(build(server_step_size=0.1), 12, start)
+        train(build(server_step_size=1e-3)._replace(pure_half_precision=True), 12, start, seeds=2)
+    train(build(server_step_size=0.1)._replace(pure_half_precision=True), 12, start)
 
 
 @pytest.mark.slow

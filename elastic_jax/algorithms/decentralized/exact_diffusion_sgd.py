@@ -106,9 +106,7 @@ def step(
     """
     key_samples = base.split_key(key).samples
     workers = jnp.arange(num_workers, dtype=jnp.int32)
-    alpha = duals.step_size_of(
-        step_size, optimizer, state.opt_states, stacked.first(state.local_params), follows_schedule
-    )
+    alpha = duals.step_size_of(step_size, optimizer, state.opt_states, state.local_params, follows_schedule)
     size = duals.step_size_now(alpha, state.num_steps)
 
     # read: v^i = x^i

@@ -106,9 +106,7 @@ def step(
     """Take one step on all n workers, following the module's equations in order."""
     _, key_samples, key_messages = base.split_key(key)
     workers = jnp.arange(num_workers, dtype=jnp.int32)
-    alpha = duals.step_size_of(
-        step_size, optimizer, state.opt_states, stacked.first(state.local_params), follows_schedule
-    )
+    alpha = duals.step_size_of(step_size, optimizer, state.opt_states, state.local_params, follows_schedule)
     size = duals.step_size_now(alpha, state.num_steps)
     params = stacked.first(state.local_params)
     gamma, eta = _step_sizes(consensus_step_size, reference_step_size, compressor, params)

@@ -53,7 +53,7 @@ def corrected_round(
     state = step.state
     controls = stacked.take_rows(state.controls, step.info.workers)
     correction = stacked.subtract(stacked.worker_mean(controls), state.mean_control)
-    alpha = duals.step_size_of(step_size, optimizer, state.opt_states, step.params, follows_schedule)
+    alpha = duals.step_size_of(step_size, optimizer, state.opt_states, step.info.views, follows_schedule)
     shift = duals.times(duals.step_size_now(alpha, step.num_steps), correction)
     unshifted = stacked.add(step.params, stacked.worker_mean(step.updates))
     change = stacked.subtract(stacked.add(unshifted, shift), state.round_start)

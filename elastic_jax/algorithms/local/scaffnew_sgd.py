@@ -89,9 +89,7 @@ def step(
     """
     key_schedule, key_samples, _ = base.split_key(key)
     workers = jnp.arange(num_workers, dtype=jnp.int32)
-    alpha = duals.step_size_of(
-        step_size, optimizer, state.opt_states, stacked.first(state.local_params), follows_schedule
-    )
+    alpha = duals.step_size_of(step_size, optimizer, state.opt_states, state.local_params, follows_schedule)
     size = duals.step_size_now(alpha, state.num_steps)
 
     # read: v^i = x^i

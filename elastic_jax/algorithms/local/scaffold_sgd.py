@@ -133,7 +133,7 @@ def step(
     workers = state.participants
     is_due = timetables.is_due(state.num_steps + 1, period, first_exchange)
     rows = None if num_sampled == num_workers else workers
-    alpha = duals.step_size_of(step_size, optimizer, state.opt_states, state.round_start, follows_schedule)
+    alpha = duals.step_size_of(step_size, optimizer, state.opt_states, state.local_params, follows_schedule)
 
     # read: v^i = x^i
     views = state.local_params

@@ -474,8 +474,8 @@ def test_a_route_that_does_not_fit_steps_aside_and_says_why(monkeypatch):
     assert "does not declare" in reason_of(build("local_sgd"))
     for route, reason in {"local": "not a route", routes.gossip: "`mixing`", routes.server: "`snapshots`"}.items():
         monkeypatch.setattr(algorithms.variant("local_sgd"), "ROUTE", route)
-        with pytest.warns(UserWarning, match=reason):
-            assert reason in reason_of(build("local_sgd"))
+        with pytest.raises(ValueError, match=reason):
+            reason_of(build("local_sgd"))
 
 
 FAMILIES = [
@@ -507,9 +507,21 @@ def test_no_false_alarm_in_100_000_steps(setting):
 @pytest.mark.slow
 @pytest.mark.parametrize("setting", FAMILIES)
 @pytest.mark.filterwarnings("ignore:.*stood still")
-def test_mixed_precision_is_undecided_and_not_violated(setting):
-    summary = check_run(build(setting), PARAMS | {"w": jnp.bfloat16(PARAMS["w"])}, num_steps=NUM_STEPS)
+def test_pure_half_precision_is_undecided_and_not_violated(setting):
+    summary = check_run(
+        build(setting)._replace(pure_half_precision=True),
+        PARAMS | {"w": jnp.bfloat16(PARAMS["w"])},
+        num_steps=NUM_STEPS,
+    )
     assert {each.verdict for each in summary.verdicts} == {"holds", "undecided", "skipped"}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("setting", FAMILIES)
+@pytest.mark.filterwarnings("ignore:.*stood still")
+def test_with_a_float32_state_the_checks_of_a_half_precision_model_hold(setting):
+    summary = check_run(build(setting), PARAMS | {"w": jnp.bfloat16(PARAMS["w"])}, num_steps=NUM_STEPS)
+    assert {each.verdict for each in summary.verdicts} == {"holds", "skipped"}
 
 
 @pytest.mark.slow

@@ -24,6 +24,7 @@ ORACLE = oracles.from_loss(lambda x, target: jnp.sum((x - target.astype(x.dtype)
 def checked(algorithm, dtype="float32", num_steps=25, **options):
     targets = np.random.default_rng(0).normal(size=(algorithm.num_workers, 3))
     key = jax.random.key(0)
+    algorithm = algorithm._replace(pure_half_precision=True) if dtype == "bfloat16" else algorithm
     return proofs_check.check_run(algorithm, jnp.ones(3, dtype), targets, num_steps=num_steps, key=key, **options)
 
 
