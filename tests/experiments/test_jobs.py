@@ -310,8 +310,6 @@ def test_the_command_computes_one_piece_and_names_a_pattern_without_any(tmp_path
     assert pieces(tmp_path, "swarm_spread", "--only", last) == dict.fromkeys(others, "left") | {last: "done"}
     assert exit_status("reproduce", "swarm_spread", "--smoke", "--run-dir", tmp_path / "run", "--only", "rign*") == 2
     assert "--only rign* matches none" in capsys.readouterr().err
-    with pytest.warns(UserWarning, match="--num-devices 4 had no effect"):
-        pieces(tmp_path, "swarm_spread", "--only", others[0], "--num-devices", 4)
 
 
 @pytest.mark.slow

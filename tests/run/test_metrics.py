@@ -9,7 +9,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from any_optimizer import build_of
+from any_optimizer import build_of, by_names
 
 from elastic_jax import algorithms, base, metrics, oracles, run, stacked
 from elastic_jax.algorithms import delayed_sgd, local_sgd, outer_optimizer_sgd, parameter_server_sgd
@@ -172,7 +172,7 @@ def test_states_hold_the_bytes_they_promise(name: str, num_workers: int, key: ja
     module = algorithms.variant(name)
     for bound in ({}, {"optimizer": optax.adam(0.1)}, {"error_feedback": True}):
         try:
-            algorithm = build_of(module)(ORACLE, num_workers=num_workers, **bound)
+            algorithm = build_of(module)(ORACLE, num_workers=num_workers, **by_names(module) | bound)
         except TypeError as error:
             if "unexpected keyword argument" in str(error):
                 continue

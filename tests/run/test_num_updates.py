@@ -78,12 +78,11 @@ def test_a_random_count_is_close_to_that_of_a_run(name):
     assert run.num_updates(builder(name), PARAMS, DATA, num_steps=20_000) == pytest.approx(counted, rel=0.05)
 
 
-def test_a_schedule_that_restarts_warns():
-    build = builder("fedbuff_sgd", local_steps=3)
-    with pytest.warns(UserWarning, match="restarts"):
-        assert run.num_updates(build, PARAMS, DATA, num_steps=T) == 3
-    with pytest.warns(UserWarning, match="restarts"):
-        train(build(step_size=optax.cosine_decay_schedule(0.01, T)))
+@pytest.mark.parametrize(("restarts", "expected"), [(False, T), (True, 3)])
+def test_fedbuff_counts_the_servers_updates_unless_its_schedules_restart(restarts, expected):
+    build = builder("fedbuff_sgd", local_steps=3, restarts_schedules=restarts)
+    assert run.num_updates(build, PARAMS, DATA, num_steps=T) == expected
+    train(build(step_size=optax.cosine_decay_schedule(0.01, expected)))
 
 
 @pytest.mark.slow

@@ -1,7 +1,6 @@
-"""`as_optax` warns of an optimiser and of half precision as `run.run` does."""
+"""`as_optax` warns of an optimiser as `run.run` does."""
 
 import functools
-import re
 import warnings
 
 import jax
@@ -9,7 +8,6 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from flax import serialization
 from wording import says
 
 import elastic_jax as ej
@@ -21,16 +19,11 @@ SINGLE = {"kernel": WEIGHTS, "bias": WEIGHTS[:2].copy()}
 HALF = jax.tree.map(jnp.bfloat16, SINGLE)
 FEDAVG = functools.partial(ej.presets.fedavg, period=4)
 DILOCO = functools.partial(ej.presets.diloco, period=4)
-FROZEN = optax.selective_transform(optax.adam(0.1), freeze_mask={"kernel": True, "bias": False})
 CASES = {
-    "accumulation": (FEDAVG, optax.MultiSteps(optax.sgd(0.1), 5), SINGLE, "never applies"),
     "schedule": (DILOCO, optax.sgd(optax.linear_schedule(0.1, 0, 20)), SINGLE, "stood still … 50%"),
-    "precision": (ej.presets.ddp, optax.adam(1e-5), HALF, "most of the model"),
-    "precision of a server": (DILOCO, optax.adam(1e-5), HALF, "of the server's model"),
-    "skips": (FEDAVG, optax.chain(optax.scale(np.inf), optax.apply_if_finite(optax.sgd(0.1), 5)), SINGLE, "skipped"),
+    "small updates": (DILOCO, optax.adam(1e-5), HALF, None),
+    "skips": (FEDAVG, optax.chain(optax.scale(np.inf), optax.apply_if_finite(optax.sgd(0.1), 99)), SINGLE, "skipped"),
     "healthy": (FEDAVG, optax.MultiSteps(optax.sgd(optax.linear_schedule(0.1, 0, 20)), 2), SINGLE, None),
-    "last updates round away": (DILOCO, optax.adam(optax.cosine_decay_schedule(0.1, 40)), HALF, None),
-    "frozen": (DILOCO, FROZEN, HALF, None),
 }
 
 
@@ -59,29 +52,20 @@ def test_both_give_the_same_warning_once(name):
         for read in (tx.model_params, tx.global_params, jax.jit(tx.stored_params)):
             read(opt_state)
 
-    # the share of unmoved entries is estimated from a sample
-    said = [[re.sub(r"\d+% of its b", "", str(each.message)) for each in caught] for caught in (of_run, of_loop)]
+    said = [[str(each.message) for each in caught] for caught in (of_run, of_loop)]
     assert said[0] == said[1]
     assert [says(text, expected) for text in said[1]] == ([True] if expected else [])
     assert all(each.filename == __file__ for each in of_loop)
 
 
-@pytest.mark.parametrize(("build", "rate"), [(DILOCO, 0.1), (ej.presets.ddp, optax.linear_schedule(0, 0.1, 10**6))])
-def test_a_model_that_is_read_in_its_first_round_or_its_warm_up_gets_no_warning(build, rate):
-    tx = ej.as_optax(build, num_workers=2, optimizer=optax.adam(rate))
-    params = tx.replicate(HALF)
-    opt_state = tx.init(params)
-    for each in (opt_state, train(tx, params, opt_state, 3)[1]):
-        np.testing.assert_array_equal(tx.model_params(each)["kernel"], HALF["kernel"])
+def test_a_loop_refuses_a_reset_between_two_accumulated_updates():
+    tx = ej.as_optax(FEDAVG, num_workers=2, optimizer=optax.MultiSteps(optax.sgd(0.1), 5))
+    with pytest.raises(ValueError, match=r"period = 4, .*MultiSteps"):
+        tx.init(tx.replicate(SINGLE))
 
 
-def test_the_start_is_saved_with_the_state_unless_that_is_of_version_0_5():
-    tx = ej.as_optax(ej.presets.ddp, num_workers=2, optimizer=optax.adam(1e-5))
-    params = tx.replicate(HALF)
-    fresh = tx.init(params)
-    old = fresh._replace(samples=jnp.stack([fresh.samples[0]] * 2))
-    tx.model_params(train(tx, params, old)[1])
-
-    saved = serialization.to_bytes(train(tx, params, fresh)[1])
-    with pytest.warns(UserWarning, match="bfloat16 entries are unchanged"):
-        tx.model_params(serialization.from_bytes(tx.init(jax.tree.map(jnp.zeros_like, params)), saved))
+def test_apply_if_finite_gives_up_across_resets():
+    optimizer = optax.chain(optax.scale(np.inf), optax.apply_if_finite(optax.sgd(0.1), 5))
+    algorithm = FEDAVG(ej.oracles.from_loss(loss), num_workers=2, optimizer=optimizer)
+    with pytest.raises(ej.run.Diverged):
+        ej.run.run(algorithm, SINGLE, np.full(2, 5.0, "float32"), num_steps=40, key=jax.random.key(0))

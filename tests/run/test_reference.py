@@ -17,6 +17,7 @@ from commands import exit_status
 from jax import lax
 from stored_runs import with_a_key
 from trees import assert_close, assert_same
+from unequal import owners
 
 from elastic_jax import _engine, algorithms, compressors, data, devices, metrics, oracles, problems, run, stacked
 from elastic_jax._core import platforms, usual_names
@@ -74,8 +75,10 @@ class Job(NamedTuple):
         has_mesh = self.devices_per_worker is not None and not is_reference
         mesh = devices.make_mesh(4, devices_per_worker=self.devices_per_worker) if has_mesh else None
         params = list(np.random.default_rng(1).normal(size=(self.num_layers, 4, 4)))
-        split = {"split": "dirichlet", "alpha": 0.1} if self.feed == "unequal shards" else {}
-        given = {"examples": EXAMPLES, "labels": LABELS, "num_workers": self.num_workers, **split}
+        split = (
+            {"split": "by_worker", "labels": owners(M, self.num_workers, 0.4)} if self.feed == "unequal shards" else {}
+        )
+        given = {"examples": EXAMPLES, "num_workers": self.num_workers, **split}
         make = partial(
             supervised.build, init=lambda _: params, loss=partial(loss, model=self.model), mesh=mesh, **given
         )
