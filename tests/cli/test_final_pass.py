@@ -161,6 +161,15 @@ def test_a_run_that_is_repeated_or_extended_has_one_row(has_arrays, tmp_path):
         np.testing.assert_array_equal(stored.history[name][1], expected.history[name][1])
 
 
+def test_a_finished_run_keeps_its_row_and_is_not_measured_again(tmp_path, monkeypatch):
+    first = train(tmp_path / "run")
+    table = (tmp_path / "run" / "metrics.csv").read_bytes()
+    monkeypatch.delattr(_final_pass, "_measure")
+    monkeypatch.delattr(_final_pass._results, "add_rows")
+    assert train(tmp_path / "run").final["objective"] == first.final["objective"]
+    assert (tmp_path / "run" / "metrics.csv").read_bytes() == table
+
+
 def test_an_interrupted_pass_loses_no_step(tmp_path, monkeypatch, capsys):
     def interrupt(*_):
         raise KeyboardInterrupt

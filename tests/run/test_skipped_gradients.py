@@ -181,10 +181,9 @@ def test_a_run_goes_on_and_the_checks_count_the_skips(name, answer):
 
 
 def test_a_run_that_overflows_for_good_is_not_silent():
-    with pytest.raises(ej.run.Diverged, match="step 13"):
-        run(METHODS["local_sgd"], overflows(np.nan, range(10, 24)), watch=None)
-    with pytest.warns(UserWarning, match=r"skipped.*last gradient"):
-        run(METHODS["fedavg"], overflows(np.nan, range(10, 24)))  # its resets keep the optimiser from giving up
+    for name in ("local_sgd", "fedavg"):  # the second resets its optimiser
+        with pytest.raises(ej.run.Diverged, match="step 13"):
+            run(METHODS[name], overflows(np.nan, range(10, 24)), watch=None)
     run(TOP_K, overflows(np.nan, (22, 23)))
 
 
@@ -216,7 +215,7 @@ def test_what_the_guard_cannot_help_is_named():
         TOP_K(oracle, num_workers=4, optimizer=zeroing)
     with pytest.raises(ValueError, match=r"before `optax\.zero_nans`"):  # a mask hides it until the first step
         simulator(TOP_K, optax.masked(zeroing, {"bias": True, "kernel": True}))(KEY[None], overflows(0)[:1])
-    with pytest.warns(UserWarning, match=r"outer_optimizer of outer_optimizer_sgd skips.*`optimizer`"):
+    with pytest.raises(ValueError, match=r"outer_optimizer of outer_optimizer_sgd would skip.*`optimizer`"):
         ej.presets.diloco(oracle, num_workers=4, outer_optimizer=SKIPPING)
     ej.presets.ddp(oracle, num_workers=4, optimizer=zeroing)
     ej.presets.diloco(oracle, num_workers=4, optimizer=SKIPPING, outer_optimizer=SKIPPING)
