@@ -34,7 +34,7 @@ def server_step(step: Step, *, period: int, first_exchange: int | None, server_o
     return Flow(params={name: stacked.where(is_due, mean, getattr(step.state, name))})
 
 
-@route("round_start", "controls", "mean_control")
+@route("round_start", "controls", "mean_control", optional=("opt_states",))
 def corrected_round(
     step: Step,
     *,

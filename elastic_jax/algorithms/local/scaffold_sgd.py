@@ -296,7 +296,7 @@ INVARIANTS = (
     invariants.own_params(),
     invariants.rounds("period", first="first_exchange"),
     invariants.same_mean("controls", "mean_control", text="Σ_i q^i = n q"),
-    _outer_steps.corrected_round.on("round_start", "controls", "mean_control"),
+    _outer_steps.corrected_round.on("round_start", "controls", "mean_control", "opt_states"),
     invariants.carried_states("opt_states"),
 )
 

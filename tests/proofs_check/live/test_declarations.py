@@ -239,9 +239,11 @@ class Flipped(NamedTuple):
 def test_wrong_declarations_are_explained(monkeypatch):
     module = algorithms.variant("decentlam_sgd")
     monkeypatch.setattr(module, "INVARIANTS", (invariants.same_mean("dual"),))
-    assert any("no field `dual`" in each.reason for each in live.checks(build(module), PARAMS))
+    with pytest.raises(ValueError, match=r"`dual`.* no such field"):
+        live.checks(build(module), PARAMS)
     monkeypatch.setattr(module, "INVARIANTS", (invariants.small_memories("velocities", "top_k"),))
-    assert any("no argument `top_k`" in each.reason for each in live.checks(build(module), PARAMS))
+    with pytest.raises(ValueError, match=r"`top_k`.* no such argument"):
+        live.checks(build(module), PARAMS)
     monkeypatch.setattr(module, "INVARIANTS", (invariants.own_params,))
     with pytest.raises(TypeError, match=r"INVARIANTS of decentlam_sgd .*<function own_params.*own_params\(\)"):
         live.checks(build(module), PARAMS)

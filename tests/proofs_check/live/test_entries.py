@@ -144,7 +144,7 @@ def test_a_sample_has_entries_of_every_column(shape):
 def test_a_sample_is_named_and_misses_only_other_entries(index, all_entries, is_noticed, small_samples):
     summary = check(local_adamw(partial(nudge, index)), all_entries=all_entries)
     assert ("route" in reasons(summary)) == is_noticed
-    assert ("sample, 27 of 457" in text_of(summary)) != all_entries
+    assert ("sample of 27 of the 457" in text_of(summary)) != all_entries
 
 
 @pytest.mark.slow
@@ -200,7 +200,7 @@ def test_a_sample_leaves_the_updates_of_an_own_loop_unchanged(small_samples):
             params, state = step(params, state)
         ends.append(params)
     np.testing.assert_equal(*jax.device_get(ends))
-    assert "fixed sample" in text_of(each.summary(state))
+    assert "It moves, and has reached" in text_of(each.summary(state))
 
 
 @pytest.mark.optimized

@@ -721,7 +721,7 @@ def test_the_states_of_optimisers_are_checked(name: str, given: dict[str, Any]) 
 def test_every_check_has_a_bug_that_violates_it() -> None:
     """The tests above plant these bugs. The test of the descent lemma has the one for EC:P1."""
     made = {check.id for algorithm, _ in SETTINGS.values() for check in live.checks(algorithm, PARAMS) if check.measure}
-    assert made <= {id for _, bugs in SETTINGS.values() for _, id in bugs.values()} | {"EC:P1"} | OF_PARTS
+    assert made <= {id for _, bugs in SETTINGS.values() for _, id in bugs.values()} | {"EC:P1", "optimizers"} | OF_PARTS
 
 
 def test_a_bug_in_a_later_step_is_reported_with_that_step() -> None:
