@@ -139,9 +139,10 @@ def test_a_sample_has_entries_of_every_column(shape):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("index", "all_entries", "is_noticed"), [(11, False, True), (5, False, False), (5, True, True)]
+    ("index", "all_entries", "is_noticed"), [(13, False, True), (5, False, False), (5, True, True)]
 )
 def test_a_sample_is_named_and_misses_only_other_entries(index, all_entries, is_noticed, small_samples):
+    """In the faulty steps 2 and 3, the sample has the entries 2 and 3 modulo 11."""
     summary = check(local_adamw(partial(nudge, index)), all_entries=all_entries)
     assert ("route" in reasons(summary)) == is_noticed
     assert ("sample of 27 of the 457" in text_of(summary)) != all_entries
