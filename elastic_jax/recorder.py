@@ -45,7 +45,7 @@ class Recorder:
 
     Args:
         folder: the output folder, the same for all ranks. If an earlier job has written
-            rank0.rec there, that file is renamed to rank0.rec.1, with a warning.
+            rank0.rec there, that file is renamed to rank0.rec.1.
         rank: the index of this process or worker, in [0, num_workers).
         num_workers: the number of ranks n >= 1, or of all clients.
         num_entries: the number of entries, >= 1, to sample from each tensor, or None

@@ -46,7 +46,7 @@ class Column(NamedTuple):
     names: tuple[str, ...]
     """The accepted headings, in lower case.
 
-    If a table has several of these headings, the first is read, with a warning.
+    A table with several of these headings is refused.
     """
     kind: type = np.float64
     """Type of the result.

@@ -3,7 +3,7 @@
 No other code reads these attributes. docs/declarations.md says what each one means.
 
 A misspelt name would switch a check off. It therefore breaks a law in
-`elastic-jax check`. A run only warns of it, since the steps do not depend on it.
+`elastic-jax check`. A run with checks is refused; one without does not depend on it.
 """
 
 from __future__ import annotations

@@ -79,7 +79,9 @@ class Stepper:
 
     def algorithm_for(self, params: Params) -> Algorithm:
         """Return the algorithm that steps a model with the shapes and dtypes of `params` [...]."""
-        algorithm = self.traced["algorithm"] = master_weights.kept(self.algorithm, params)
+        algorithm = master_weights.kept(self.algorithm, params)
+        if self.traced.setdefault("algorithm", algorithm) is not algorithm:
+            self.traced["algorithm"] = self.algorithm  # a state does not say which of several models it is for
         return algorithm
 
     def warn_once(self, topic: str, reasons: Iterable[str], *, stacklevel: int) -> None:

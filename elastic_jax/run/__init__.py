@@ -192,7 +192,7 @@ def run(
         UserWarning: in three cases. (1) The last parameters are not finite, or the optimiser
             keeps skipping, and `on_divergence` is not "continue". (2) The run
             never does what its method is for, for example because it is shorter than a
-            period. (3) A step size schedule restarts, or ends before the run does.
+            period. (3) A step size schedule ends before the run does.
     """
     with (
         _engine.switched(None if engine is None else arguments.flag("engine", engine)),

@@ -33,6 +33,7 @@ from elastic_jax._core.tracing import or_usual_keys
 from elastic_jax._engine import collectives, packing
 from elastic_jax._engine.xla import large_array_options, loop_options as xla_loop_options
 from elastic_jax._io import units
+from elastic_jax._methods import master_weights
 from elastic_jax.base import Algorithm, Params, PyTree
 from elastic_jax.metrics import Metric
 from elastic_jax.run import _program, _seeds
@@ -123,6 +124,7 @@ def footprint(
     oracles.check_data(base.oracle_of(algorithm), data, algorithm.num_workers)
     data = frozen_weights.attach(packing.shapes(data), frozen) if (frozen := frozen_to_carry(algorithm, data)) else data
     with platforms.tracing_for_mesh(mesh):
+        algorithm = master_weights.kept(algorithm, params)
         return loop_footprint(algorithm, params, data, mesh=mesh, metrics=check_metrics(metrics))
 
 

@@ -1,12 +1,11 @@
 """A half-precision model is trained with a float32 state, and counted and returned in its own dtypes."""
 
-from any_optimizer import by_names
-
 import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from any_optimizer import by_names
 from flax import serialization
 
 import elastic_jax as ej
@@ -128,3 +127,17 @@ def test_bits_are_counted_as_in_pure_half_precision(name, arguments):
         return jax.lax.scan(step, algorithm.init(jax.random.key(0), START), jnp.arange(16))[1]
 
     np.testing.assert_array_equal(*jax.jit(lambda: (bits(master_weights.kept(algorithm, START)), bits(algorithm)))())
+
+
+def test_a_transformation_for_two_models_rounds_neither_into_the_others_dtype():
+    tx = ej.as_optax(presets.ddp, num_workers=2)
+    single = tx.init(tx.replicate(jnp.full(3, 1.001)))
+    tx.init(tx.replicate(jnp.ones(3, jnp.bfloat16)))
+    np.testing.assert_array_equal(tx.global_params(single), jnp.full(3, 1.001))
+
+
+@pytest.mark.slow
+def test_the_footprint_counts_the_float32_state():
+    algorithm = presets.ddp(ORACLE, num_workers=2)
+    wide, pure = (run.footprint(algorithm._replace(pure_half_precision=each), START, CENTRES) for each in (False, True))
+    assert wide.state - pure.state == 2 * (24 + 8)

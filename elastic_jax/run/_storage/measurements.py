@@ -396,8 +396,8 @@ def _has_only_other_rows(path: Path, start: int, labels: Iterable[str]) -> bool:
     """Return whether a file has rows from byte `start` on, and none is of these metrics."""
     with path.open("rb") as file:
         file.seek(start)
-        tail = file.read(2**16).decode()  # further rows are few, and come first
-    return tail.endswith("\n") and not any(f",{label}," in tail for label in labels)
+        tail = file.read(2**16)  # further rows are few, and come first
+    return tail.endswith(b"\n") and not any(f",{label},".encode() in tail for label in labels)
 
 
 def append(path: Path, curves: Curves) -> None:
