@@ -4,7 +4,6 @@ import inspect
 import itertools
 import json
 import re
-import warnings
 
 import jax
 import pytest
@@ -376,19 +375,15 @@ def test_correct_declarations_are_not_called_misspelt(changes, copy):
 
 @pytest.mark.slow
 @pytest.mark.ci
-@pytest.mark.parametrize("how", ["run", "check_run", "checked"])
-def test_a_run_warns_once_of_a_misspelt_name(how, copy):
+def test_a_misspelt_name_is_refused_by_the_checks(copy):
     module = copy("local", 'rounds("period")', 'rounds("perod")')
     algorithm = module.build(settings.oracle, num_workers=4)
     given = algorithm, settings.params(), settings.quadratics(4)
     options = {"num_steps": 8, "key": jax.random.key(0), "progress": False}
-    with warnings.catch_warnings(record=True, action="always") as caught:
-        if how == "run":
-            run.run(*given, **options)
-        elif how == "check_run":
-            assert "names `perod`" in " ".join(str(proofs_check.check_run(*given, **options)).split())
-        else:
-            tx = proofs_check.checked(elastic_jax.as_optax(module.build, num_workers=4))
-            tx.init(tx.replicate(settings.params()))
-    assert sum("names `perod`" in str(each.message) for each in caught) == 1
+    assert run.run(*given, **options).num_steps == 8
+    with pytest.raises(ValueError, match="names `perod`"):
+        proofs_check.check_run(*given, **options)
+    tx = proofs_check.checked(elastic_jax.as_optax(module.build, num_workers=4))
+    with pytest.raises(ValueError, match="names `perod`"):
+        tx.init(tx.replicate(settings.params()))
     assert len(declarations.find_mistakes(algorithm)) == 1

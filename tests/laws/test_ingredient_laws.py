@@ -55,6 +55,8 @@ def oracle(keys, views, targets, workers):
 
 def taken(name, wished, **given):
     """Return `given` with each of the wished arguments that the variant or preset accepts in addition."""
+    for argument, value in (("own_optimizers", True), ("leaf_order", "names")):
+        given |= {argument: value} if takes(name, argument) else {}
     for argument, value in wished:
         with contextlib.suppress(TypeError, ValueError):
             BUILDS[name](oracle, num_workers=N, **{**given, argument: value})
@@ -367,7 +369,8 @@ def test_an_optimiser_gives_the_same_run_with_integers(name, renewing):
     def found(number):
         others = [(each, with_numbers(number)) for each in ("outer_optimizer", "server_optimizer", "group_optimizer")]
         absent = [("members", members.random(4, 2))] * ("num_sampled" not in dict(renewing))
-        given = taken(name, (*ROUNDS, *others, *absent, *renewing), optimizer=with_numbers(number))
+        unfollowed = ("follows_schedule", False)  # this optimiser accumulates, and has a schedule
+        given = taken(name, (*ROUNDS, *others, *absent, *renewing, unfollowed), optimizer=with_numbers(number))
         params, info = course(BUILDS[name](oracle, num_workers=N, **given))[1]
         return params, info.bits_sent
 
