@@ -14,6 +14,7 @@ need longer than one that is already under way. *New shorter than used* is the r
 from __future__ import annotations
 
 import contextlib
+import itertools
 import math
 import os
 import sys
@@ -1025,20 +1026,16 @@ def _is_rising(changes: np.ndarray, fewest: int) -> bool:
 def _choose_duration_column(
     table: csv_tables.Table, ranks: csv_tables.Column, times: csv_tables.Column
 ) -> csv_tables.Column:
-    """Return the column `times`, with the heading that holds durations first.
-
-    Another matching heading is preferred if the first holds that heading's running
-    total.
-    """
+    """Return the column `times`. If one matching heading is the running total of another, it reads only the latter."""
     table.find(ranks, times, is_trial=True)
-    for name in times.matching_headings(table.headings)[1:]:
-        candidate = times._replace(names=(name, *times.names))
+    for names in itertools.permutations(times.matching_headings(table.headings)[:4], 2):  # each pair is read
+        total, duration = (times._replace(names=(name,)) for name in names)
         with contextlib.suppress(ValueError):  # a column that is not read may hold anything
-            block = next(table.blocks(table.find(ranks, times._replace(low=0), candidate, is_trial=True)))
+            block = next(table.blocks(table.find(ranks, total._replace(low=0), duration)))
             workers, totals, steps = np.stack(block)[:, np.argsort(block[0], kind="stable")]
             changes, steps = np.stack([np.diff(totals), steps[1:]])[:, np.diff(workers) == 0]
             if _is_rising(changes, 1) and changes.clip(0).sum() >= 0.8 * steps.sum():  # totals may be rounded
-                return times._replace(names=(name,))
+                return duration
     return times
 
 
