@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from any_optimizer import by_names
 import functools
 from collections.abc import Mapping
 from typing import Any, NamedTuple
@@ -10,6 +9,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 import numpy as np
+from any_optimizer import by_names
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 from trees import assert_close
 

@@ -1,10 +1,10 @@
 """Trees that do not match each other are refused by name during tracing, before anything is compiled."""
 
-from any_optimizer import by_names
 import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
+from any_optimizer import by_names
 from expected_errors import refuses
 from hypothesis import given, settings, strategies as st
 from trees import assert_same
