@@ -59,7 +59,6 @@ def test_a_planted_bug_is_described(bug, message):
         laws.law_traffic(bug.case)
 
 
-@pytest.mark.ci
 def test_the_command_checks_the_law_only_if_asked(monkeypatch):
     """A variant that computes both branches of every condition wastes traffic, but is correct."""
 
