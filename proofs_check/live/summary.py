@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 WIDTH = 80
 TITLES = {
-    "finite": "parameters and views are finite",
+    "finite": "x, views and memories are finite",
     "weights": "each gradient has its proper weight",
     "gradients": "gradients are computed at the views",
     "mixing": "mixing is as its matrix says",
