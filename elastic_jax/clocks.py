@@ -1026,9 +1026,12 @@ def _is_rising(changes: np.ndarray, fewest: int) -> bool:
 def _choose_duration_column(
     table: csv_tables.Table, ranks: csv_tables.Column, times: csv_tables.Column
 ) -> csv_tables.Column:
-    """Return the column `times`. If one matching heading is the running total of another, it reads only the latter."""
+    """Return the column of durations whose running total is in another column, or else `times`.
+
+    Only the first four matching headings are compared, since each pair reads the table.
+    """
     table.find(ranks, times, is_trial=True)
-    for names in itertools.permutations(times.matching_headings(table.headings)[:4], 2):  # each pair is read
+    for names in itertools.permutations(times.matching_headings(table.headings)[:4], 2):
         total, duration = (times._replace(names=(name,)) for name in names)
         with contextlib.suppress(ValueError):  # a column that is not read may hold anything
             block = next(table.blocks(table.find(ranks, total._replace(low=0), duration)))
