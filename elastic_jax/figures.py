@@ -119,12 +119,14 @@ def paper(style: str = "page", *, font: str = "sans") -> Iterator[None]:
     type_face = FONTS[arguments.one_of("font", font, FONTS)]
     sizes = {name: value * layout.scale for name, value in STYLE.items() if name.endswith(("size", "width"))}
 
+    size = layout.width, layout.height or 0.62 * layout.width  # of figures that do not choose their own
+
     matplotlib.use("Agg")
     # it warns about the dates in Matplotlib's own files of Computer Modern
     logging.getLogger("fontTools.ttLib.tables._h_e_a_d").setLevel(logging.ERROR)
     token = _layout.set(layout)
     try:
-        with matplotlib.rc_context({**STYLE, **sizes, **type_face}):
+        with matplotlib.rc_context({**STYLE, **sizes, **type_face, "figure.figsize": size}):
             yield
     finally:
         _layout.reset(token)

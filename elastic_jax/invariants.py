@@ -64,7 +64,7 @@ def unsent() -> Views:
     return Views("unsent")
 
 
-def own_params(*, active: str | None = None, tables: Sequence[str] = ()) -> Views:
+def own_params(*, active: str | None = None, tables: Sequence[str] = (), weights: str | None = None) -> Views:
     """Declare that each view is the worker's own row, and x_t the mean of all rows.
 
     The view is read from the `Unmixed` field, or from the `Begun` field. Fields that
@@ -75,8 +75,12 @@ def own_params(*, active: str | None = None, tables: Sequence[str] = ()) -> View
             reads. Give it if `Info.workers` can report -1 instead of those rows.
         tables: the names of further fields, [n, ...], in which the route writes only
             the rows of the active workers.
+        weights: the name of an argument with a weight for each worker, or with None for equal
+            ones. x_t is then the weighted mean of one row for each worker in `active`, also
+            of those that wait in this step.
     """
-    return Views("own_params", {"active": active} | {f"table {number}": name for number, name in enumerate(tables)})
+    fields = {"active": active} | {f"table {number}": name for number, name in enumerate(tables)}
+    return Views("own_params", fields, {} if weights is None else {"weights": weights})
 
 
 def ring() -> Views:
@@ -108,7 +112,7 @@ def on_schedule(schedule_state: str) -> Views:
 # The state.
 
 
-def same_mean(rows: str, other: str | None = None, *, text: str = "") -> Invariant:
+def same_mean(rows: str, other: str | None = None, *, weights: str | None = None, text: str = "") -> Invariant:
     """Declare that the workers' corrections cancel (CM:I1).
 
     The mean of the field `rows` over workers is 0, or equals the mean of `other`.
@@ -117,10 +121,12 @@ def same_mean(rows: str, other: str | None = None, *, text: str = "") -> Invaria
         rows: the name of a field, [n, ...], in gradient units, such as duals, trackers
             or control variates.
         other: the name of a second field, [...] or [n, ...].
+        weights: the name of an argument with the workers' weights in the mean of `rows`.
         text: the equation as it should be reported, in the symbols of your source.
     """
     mean = "0" if other is None else f"mean of {other}"
-    return Invariant("same_mean", {"rows": rows, "other": other}, text=text or f"mean of {rows} = {mean}")
+    named = {} if weights is None else {"weights": weights}
+    return Invariant("same_mean", {"rows": rows, "other": other}, named, text or f"mean of {rows} = {mean}")
 
 
 def small_memories(memories: str, compressor: str) -> Invariant:

@@ -14,8 +14,8 @@ metric carries any other value over all steps, such as the largest value so far 
 step.
 
 Row t is measured at x_t, before step t. The metrics of the model are `objective`,
-`weighted_objective`, `grad_norm_sq`, `curvature`, `test_accuracy` and `evaluate`. They
-apply `optimizers.evaluation_params` to x_t. They are measured once more after the last
+`weighted_objective`, `grad_norm_sq`, `curvature`, `test_accuracy`, `client_accuracy` and
+`evaluate`. They apply `optimizers.evaluation_params` to x_t. They are measured once more after the last
 step, at the server's model if there is one, see `run.Result.final`.
 """
 
@@ -36,11 +36,12 @@ import jax.numpy as jnp
 from jax import Array
 
 from elastic_jax import _engine, clocks, links, optimizers, stacked
-from elastic_jax._core import arguments, descriptions, frozen_weights, limits, precision
+from elastic_jax._core import arguments, arrays, descriptions, frozen_weights, limits, precision
 from elastic_jax._core.tracing import with_new_identity
 from elastic_jax._engine import packing
 from elastic_jax._methods import stored
 from elastic_jax._metrics import (
+    accuracies,
     curvature as curvatures,
     missed_updates,
     noise,
@@ -595,6 +596,56 @@ def test_accuracy(problem: Problem, every: int) -> Metric:
     return metric(_OfModel(_test_accuracy, problem=_check_problem(problem)), every)
 
 
+@descriptions.part(name="metrics.worker_accuracy")
+def worker_accuracy(problem: Problem, every: int, *, summary: str = "each") -> Metric:
+    """Measure the test accuracy of each worker's own model, which needs a pass over the test set for each.
+
+    In gossip, no worker has the mean model of `test_accuracy`. A worker's model is its row of the
+    `Unmixed` field. For a method without that field, it is the view of an active worker.
+
+    Args:
+        problem: a problem whose `evaluate` has "test_accuracy".
+        every: the number of steps between two measurements, >= 1.
+        summary: "each" gives float[k], with NaN in empty slots. "mean" and "worst" give float[].
+    """
+    arguments.one_of("summary", summary, accuracies.SUMMARIES)
+    return metric(partial(accuracies.of_workers, problem=_check_problem(problem), summary=summary), every)
+
+
+@descriptions.part(name="metrics.client_accuracy")
+def client_accuracy(problem: Problem, every: int, *, summary: str = "each") -> Metric:
+    """Measure the accuracy of the global model on each client's held-out examples.
+
+    Args:
+        problem: a problem on a `data.Dataset` with `workers` and `test_workers`, such as a table
+            with a column "client".
+        every: the number of steps between two measurements, >= 1.
+        summary: "each" gives float[n], with NaN for a client without held-out examples. "mean"
+            and "worst" give float[], over the other clients, which count equally.
+
+    Raises:
+        ValueError: the problem's test examples have no owners.
+    """
+    arguments.one_of("summary", summary, accuracies.SUMMARIES)
+    problem = accuracies.check_owners(_check_problem(problem))
+    return metric(_OfModel(_client_accuracy, problem=problem, summary=summary), every)
+
+
+@descriptions.part(name="metrics.starting_at")
+def starting_at(step: int, measured: Metric) -> Metric:
+    """Compute a costly metric only from `step` >= 0 on, as in the last epochs. Earlier rows are NaN.
+
+    Raises:
+        TypeError: the metric is a `Total` or `Running`, which needs all steps.
+    """
+    step = arguments.integer("step", step, low=0, high=limits.LARGEST)
+    measure = arguments.instance("measured", measured, Metric, "e.g. metrics.test_accuracy(problem, 100)").measure
+    if isinstance(measure, Total | Running):
+        raise TypeError(f"measured is a {type(measure).__name__}, which needs all steps; it cannot start at {step}")
+    kind = _OfModel if isinstance(measure, _OfModel) else partial
+    return Metric(kind(_from_step, measure=measure, first=step), measured.every)
+
+
 @descriptions.part(name="metrics.evaluate")
 def evaluate(problem: Problem, every: int) -> Metric:
     """Measure `problem.evaluate(x_t)` on held-out data, {name: float[]}."""
@@ -618,7 +669,7 @@ def promised_state_bytes(algorithm: Algorithm, params: Params) -> int:
     - Every other name is a hyper-parameter bound in `init` or `step`.
 
     The formula may add, subtract, multiply and divide (//), call `min` and `max`, and
-    compare numbers or strings.
+    compare numbers, strings or None.
 
     Raises:
         TypeError: `algorithm` is not an algorithm, or `params` are not parameters.
@@ -857,10 +908,23 @@ def _curvature(moment: Moment, *, problem: Problem, num_iterations: int) -> Arra
 
 
 def _test_accuracy(moment: Moment, *, problem: Problem) -> Array:
-    scores = _evaluate(moment, problem=problem)
-    if "test_accuracy" not in scores:
-        raise ValueError("test_accuracy needs a problem with test examples, and a measure with 'accuracy'")
-    return scores["test_accuracy"]
+    return accuracies.of_model(problem, moment.data, _evaluation_params(moment))
+
+
+def _client_accuracy(moment: Moment, *, problem: Problem, summary: str) -> Array:
+    return accuracies.of_clients(problem, moment.data, _evaluation_params(moment), summary)
+
+
+def _from_step(moment: Moment, *, measure: Measure, first: int) -> PyTree:
+    def compute() -> PyTree:
+        return jax.tree.map(lambda leaf: leaf if arrays.has_float_dtype(leaf) else leaf.astype(float), measure(moment))
+
+    if moment.num_steps is None:  # after the last step
+        return compute()
+    shapes = jax.eval_shape(compute)
+    return jax.lax.cond(
+        moment.num_steps >= first, compute, lambda: jax.tree.map(partial(jnp.full_like, fill_value=jnp.nan), shapes)
+    )
 
 
 def _evaluate(moment: Moment, *, problem: Problem) -> dict[str, Array]:
@@ -899,7 +963,7 @@ _OPERATORS: dict[type, Callable[[Any, Any], Any]] = {
 def _evaluate_formula(node: ast.AST, names: Mapping[str, Any]) -> Any:
     """Evaluate a parsed formula without executing it as code."""
     match node:
-        case ast.Constant(value=int() | str() as value):
+        case ast.Constant(value=int() | str() | None as value):
             return value
         case ast.Name(id=name) if name in names:
             return names[name]

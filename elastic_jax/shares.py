@@ -21,6 +21,8 @@ for Distributed Deep Learning, ICML 2019, arXiv 1811.10792 (second hand), for gr
 
 from __future__ import annotations
 
+import functools
+import math
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Any, NamedTuple
@@ -363,6 +365,44 @@ def all_to_all(num_workers: int) -> Shares:
     counts = np.full((1, n), min(1, n - 1), np.int32)
     num_messages = partial(_messages_in_turn, counts=counts)
     return _cyclic_shares(matrices)._replace(push=_push_to_everybody, num_messages=num_messages, is_all_reduce=True)
+
+
+def _repeated(shares: Shares, num_pushes: int) -> Shares:
+    """Return shares whose round k consists of the rounds k r, ..., k r + r - 1 of `shares`."""
+    matrices = shares.matrices
+    if matrices is not None:
+        firsts = range(0, math.lcm(len(matrices), num_pushes), num_pushes)
+        limits.check_matrices(len(firsts), shares.num_workers, {"num_pushes": num_pushes})
+        pushes = ([matrices[(first + push) % len(matrices)] for push in range(num_pushes)] for first in firsts)
+        matrices = np.stack([functools.reduce(np.matmul, in_order[::-1]) for in_order in pushes])
+    repeated: dict[str, Any] = {"shares": shares, "num_pushes": num_pushes}
+    matrix = partial(_matrix_of_pushes, **repeated) if matrices is None else partial(_matrix_in_turn, matrices=matrices)
+    push, num_messages = partial(_push_again, matrix=matrix, **repeated), partial(_messages_of_pushes, **repeated)
+    return shares._replace(push=push, matrix=matrix, num_messages=num_messages, matrices=matrices)
+
+
+def _pushes(key: Array, num_rounds: Array, num_pushes: int) -> list[tuple[Array, Array]]:
+    return [(jax.random.fold_in(key, push), num_rounds * num_pushes + push) for push in range(num_pushes)]
+
+
+def _push_again(
+    key: Array, num_rounds: Array, rows: PyTree, *, matrix: Callable[..., Array], shares: Shares, num_pushes: int
+) -> tuple[PyTree, PyTree]:
+    """Push several times. What comes back to a worker counts as kept."""
+    kept = stacked.scale_rows(jnp.diagonal(matrix(key, num_rounds)), rows)
+    for push in _pushes(key, num_rounds, num_pushes):
+        rows = stacked.add(*shares.push(*push, rows))
+    return kept, stacked.subtract(rows, kept)
+
+
+def _matrix_of_pushes(key: Array, num_rounds: Array, *, shares: Shares, num_pushes: int) -> Array:
+    return functools.reduce(
+        products.matmul, [shares.matrix(*push) for push in _pushes(key, num_rounds, num_pushes)][::-1]
+    )
+
+
+def _messages_of_pushes(key: Array, num_rounds: Array, *, shares: Shares, num_pushes: int) -> Array:
+    return functools.reduce(jnp.add, [shares.num_messages(*push) for push in _pushes(key, num_rounds, num_pushes)])
 
 
 def _cyclic_shares(matrices: np.ndarray) -> Shares:

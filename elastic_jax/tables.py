@@ -54,6 +54,14 @@ class Column(NamedTuple):
     """
     is_note: bool = False
     """True if the column is shown as a line below the table when all its cells are equal."""
+    decimals: int | None = None
+    """A fixed number of decimals, with which an estimate is written as middle ± half width."""
+
+
+def per_cent(heading: str, cells: Sequence[np.ndarray | None]) -> Column:
+    """Return a column such as 87.4 ± 0.3, from each cell's fractions over seeds, float[S]; None is an empty cell."""
+    estimates = [None if cell is None else bands.of_mean(np.asarray(cell, float)) for cell in cells]
+    return Column(heading, estimates, unit=0.01, undefined="diverged", decimals=1)
 
 
 def _split_off_notes(columns: Sequence[Column]) -> tuple[list[Column], list[str]]:
@@ -174,6 +182,9 @@ def _format_cells(
         band = cell if isinstance(cell, Band) else Band(*map(np.asarray, (cell, np.nan, np.nan)))
         if not np.isfinite(band.middle):
             formatted.append(escape(column.undefined if np.isnan(band.middle) else column.infinite))
+        elif column.decimals is not None:
+            numbers = [number for number in (band.middle, (band.high - band.low) / 2) if not np.isnan(number)]
+            formatted.append(escape(" ± ".join(f"{number / column.unit:.{column.decimals}f}" for number in numbers)))
         else:
             approx_sign = escape("≈") if column.is_rough and column.is_rough[row] else ""
             band = Band(*(end / column.unit for end in band))
@@ -191,7 +202,7 @@ def _common_exponent(column: Column) -> int:
     """
     sizes = [abs(float(cell.middle)) / column.unit for cell in column.cells if isinstance(cell, Band)]
     sizes = [size for size in sizes if 0 < size < math.inf]
-    if not sizes or max(sizes) > 1000 * min(sizes) or 0.01 <= max(sizes) < 1e5:
+    if not sizes or column.decimals is not None or max(sizes) > 1000 * min(sizes) or 0.01 <= max(sizes) < 1e5:
         return 0
     return math.floor(math.log10(min(sizes)))
 

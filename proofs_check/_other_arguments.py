@@ -58,6 +58,7 @@ VALUES: Mapping[str, Any] = {
     "num_awaited": 2,
     "num_fragments": 2,
     "num_groups": 4,
+    "num_pushes": 2,
     "num_sampled": 2,
     "num_stages": 6,
     "opt_states_at_averaging": "averaged",

@@ -2,7 +2,8 @@
 
 For example, 'top_k(0.01)' means `compressors.top_k(0.01)`. The name of the argument
 determines the module of the part. The value is a Python literal, or a call of a
-constructor in that module. The arguments of a call are again literals or such calls.
+constructor in that module. The arguments of a call are again literals, such calls, or
+lists of them.
 
 The module's name may precede the constructor, as in 'compressors.top_k(1/64)'. Nothing
 else is evaluated, except arithmetic on numbers, and the mask `matrices` in an optimiser:
@@ -94,6 +95,7 @@ _EXAMPLE = "trace('times.csv')"
 
 
 _NUM_UPDATES = re.compile(r"\bnum_updates\b")
+_EPOCH = re.compile(r"\bepoch\b")
 _QUOTIENTS: dict[type, Any] = {ast.Div: operator.truediv}
 _ARITHMETIC = {
     **_QUOTIENTS,
@@ -104,8 +106,8 @@ _ARITHMETIC = {
 }
 
 
-def _parse_with_count(text: str, num_updates: int) -> Any:
-    return _parse_value("optimizer", _NUM_UPDATES.sub(str(num_updates), text))
+def _parse_with_count(text: str, num_updates: int, epoch: int = 0) -> Any:
+    return _parse_value("optimizer", _EPOCH.sub(str(epoch), _NUM_UPDATES.sub(str(num_updates), text)))
 
 
 def assignments(texts: Iterable[str], *, flag: str, of: Sequence[Callable[..., Any]] = ()) -> dict[str, Any]:
@@ -203,8 +205,8 @@ def _parse_value(name: str, text: str) -> Any:
         raise ValueError(f"{name} is nested too deeply to be read: {text[:40]!r}...") from None
 
     if isinstance(node, ast.Call) and (PARTS.get(name) == "optax" or name == "step_size"):
-        if _NUM_UPDATES.search(text):
-            return OfUpdates(partial(_parse_with_count, text))
+        if _NUM_UPDATES.search(text) or _EPOCH.search(text):
+            return OfUpdates(partial(_parse_with_count, text), takes_epoch=bool(_EPOCH.search(text)))
         return _construct_part(name if name in PARTS else "optimizer", node, text)
     if name in PARTS and (isinstance(node, ast.Call) or _constructor_name(PARTS[name], node)):
         return _construct_part(name, node, text)
@@ -313,6 +315,8 @@ def _evaluate_argument(name: str, node: ast.expr, text: str) -> Any:
         return _matrices
     if isinstance(node, ast.Call):
         return _construct_part(MADE_OF.get(name, name), node, text)
+    if isinstance(node, ast.List | ast.Tuple) and any(isinstance(item, ast.Call) for item in node.elts):
+        return [_evaluate_argument(name, item, text) for item in node.elts]
     try:
         return _evaluate_literal(node, _ARITHMETIC)
     except ValueError as error:

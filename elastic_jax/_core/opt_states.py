@@ -400,8 +400,10 @@ class OfUpdates(NamedTuple):
     `OfUpdates(lambda count: optax.adam(optax.linear_schedule(0.01, 0, count)))`.
     """
 
-    make: Callable[[int], Any]
+    make: Callable[..., Any]
+    takes_epoch: bool = False
+    """True if `make` also takes the number of updates in an epoch."""
 
-    def at(self, num_updates: int = 10**9) -> Any:
-        """Return the value for `num_updates`. The default is a placeholder for checks."""
-        return self.make(num_updates)
+    def at(self, num_updates: int = 10**9, epoch: int = 10**4) -> Any:
+        """Return the value for these numbers of updates. The defaults are placeholders for checks."""
+        return self.make(num_updates, epoch) if self.takes_epoch else self.make(num_updates)

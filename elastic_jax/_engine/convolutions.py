@@ -26,7 +26,7 @@ The first convolution of a small image network is slow too. With few input chann
 up to 16 output channels, most of the time goes into gathering patches. This convolution
 becomes a matrix product, whose patches are slices of the inputs. That was 1.9 to 4.8
 times as fast on an AMD EPYC. `narrow_convolutions` has faster forms for the following
-layers.
+layers, and `small_images` for wider filters and for pooling.
 
 The rewrite works on the jaxpr, see `rewriting`. Each `conv_general_dilated` becomes a
 transpose, one or more convolutions, and a transpose, with the same strides, padding,
@@ -50,7 +50,7 @@ import numpy as np
 from jax import Array, lax
 
 from elastic_jax._core import platforms
-from elastic_jax._engine import narrow_convolutions, rewriting, switch
+from elastic_jax._engine import narrow_convolutions, rewriting, small_images, switch
 from elastic_jax._engine.jax_internals import JaxprEqn
 from elastic_jax._engine.jaxprs import count, equations
 
@@ -126,7 +126,8 @@ def count_equations(function: Callable[..., Any], *args: Any) -> int:
 def _call_canonical(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     if not platforms.is_cpu() or not switch.is_on():
         return function(*args, **kwargs)
-    return rewriting.call({CONVOLUTION: _canonical_form}, function, *args, **kwargs)
+    rules = {CONVOLUTION: _canonical_form, **small_images.RULES}
+    return rewriting.call(rules, function, *args, **kwargs)
 
 
 def _canonical_form(equation: JaxprEqn) -> Callable[..., Array] | None:
@@ -233,6 +234,8 @@ def _choose_form(*arrays: Any, **settings: Any) -> Callable[..., Array] | None:
 
     `arrays` are its inputs, kernel and result, in the fast order.
     """
+    if banded := small_images.choose_form(*arrays, **settings):
+        return banded
     if _is_faster_as_product(*arrays, **settings):
         return _multiply_patches
     return narrow_convolutions.choose_form(*arrays, **settings)

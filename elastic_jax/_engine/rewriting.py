@@ -34,7 +34,7 @@ def call(rules: Rules, function: Callable[..., Any], /, *args: Any, **kwargs: An
 
 
 def _is_affected(rules: Rules, jaxpr: Jaxpr) -> bool:
-    return any(equation.primitive.name in rules for equation in equations(jaxpr))
+    return any(rule(equation) for equation in equations(jaxpr) if (rule := rules.get(equation.primitive.name)))
 
 
 def _rewrite(rules: Rules, value: Any) -> Any:

@@ -50,7 +50,7 @@ def refuse_lost_accumulation(algorithm: Algorithm, start: Params) -> None:
     arguments = base.hyper_parameters(algorithm)
     names = []
     if "reset" in (arguments.get("opt_states_at_joining"), arguments.get("opt_states_at_averaging")):
-        names = ["period", "first_exchange"]
+        names = ["period", "local_steps", "first_exchange"]
     elif "schedule" in arguments:  # each job has a new optimiser
         names = ["local_steps"]
     lengths = {name: _integers(arguments, name) for name in names}

@@ -6,10 +6,12 @@ program.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from functools import partial
 from typing import Any
 
 import jax.numpy as jnp
+import numpy as np
 from jax import Array
 
 from elastic_jax._core import arguments, limits, sparse_matrices
@@ -54,6 +56,23 @@ def longest(period: int, first_exchange: int | None) -> int:
     A bound for rounds of this length also holds for shorter rounds.
     """
     return max(period, first_exchange or period)
+
+
+def round_lengths(given: Mapping[str, Any]) -> tuple[int, int] | None:
+    """Return T and H from a method's arguments; None if its rounds have no fixed length.
+
+    Each step of a method without local steps is a round.
+    """
+    period = given.get("period", None if not given or given.keys() & {"mean_period", "local_steps"} else 1)
+    return (given.get("first_exchange") or period, period) if isinstance(period, int) else None
+
+
+def rounds_in(steps: np.ndarray, given: Mapping[str, Any]) -> np.ndarray | None:
+    """Return the rounds in so many steps, float64[m], with fractions; see `round_lengths`."""
+    if (lengths := round_lengths(given)) is None:
+        return None
+    first, period = lengths
+    return np.where(steps < first, steps / first, 1 + (steps - first) / period)
 
 
 def moved(communication: Communication, period: int, first_exchange: int | None) -> Communication:

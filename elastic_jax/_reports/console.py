@@ -30,6 +30,8 @@ from elastic_jax._io import texts
 
 SHOW_AFTER_SECONDS = 2.0
 """Seconds before a bar appears."""
+LOG_SECONDS = 60.0
+"""Seconds between two lines of progress without a terminal."""
 SHOW_AFTER = 0.5
 """Seconds before `counting_seconds` shows its text."""
 PAGE = 160
@@ -128,7 +130,8 @@ def showing_share(text: str, *, is_shown: bool = True) -> Iterator[Callable[[flo
 class Bar:
     """A progress bar that shows steps, steps per second and the remaining time.
 
-    Use it as a context manager. The bar appears only on a terminal.
+    Use it as a context manager. The bar appears only on a terminal. A log gets a line
+    about once a minute.
     """
 
     def __init__(self, num_steps: int, done: int, *, is_shown: bool) -> None:
@@ -143,8 +146,9 @@ class Bar:
             redirect_stdout=sys.stdout.isatty(),
         )
         self._is_shown = is_shown and console.is_terminal and sys.stderr.isatty()
+        self._is_logged = is_shown and not self._is_shown
         self._task = self._progress.add_task("", total=num_steps, completed=done, pace="")
-        self._started_at = time.perf_counter()
+        self._started_at = self._logged_at = time.perf_counter()
         self._first: tuple[float, int] | None = None
 
     def __enter__(self) -> Bar:
@@ -159,6 +163,10 @@ class Bar:
         now = time.perf_counter()
         # measured from the first report on, so that the pace does not include compilation
         self._first = self._first or (now, num_steps)
+        if self._is_logged and now - self._logged_at >= LOG_SECONDS:
+            self._logged_at = now
+            parts = f"{num_steps:,} / {self._num_steps:,} steps", pace(*self._first, now, num_steps, self._num_steps)
+            print(", ".join(filter(None, parts)), file=sys.stderr, flush=True)
         if not self._is_shown or now - self._started_at < SHOW_AFTER_SECONDS:
             return
         self._progress.start()  # the first time

@@ -42,6 +42,7 @@ def compare(
     goals: Sequence[tuple[str, float]] = (),
     only: Sequence[str] = (),
     tuned_by: str = "",
+    mean_of_last: int = 1,
 ) -> dict[str, Any]:
     """Print and write the table, and draw the curves; return {metric, runs, figures, tables}.
 
@@ -62,13 +63,16 @@ def compare(
         for text, value in goals:
             name = text.rstrip("<>") or metrics[-1 if is_sampled else 0]
             reach.append((name, f"{text[-1]}=", value) if text.endswith(("<", ">")) else (name, value))
-        rows = comparisons.compare(runs, metrics, after=after, reach=reach)
+        rows = comparisons.compare(runs, metrics, after=after, reach=reach, mean_of_last=mean_of_last)
         convergence_metrics = _runs.convergence_metrics(runs) if metric is None else []
 
     extra_columns = [
         tables.Column(name, [_runs.final_band(run, name) for run in runs.values()], undefined="diverged")
         for name in convergence_metrics
     ]
+    if mean_of_last > 1:
+        note = f"{mean_of_last} measurements of {', '.join(metrics)}"
+        extra_columns.append(tables.Column("mean of the last", [note] * len(rows), is_note=True))
     if tuned_by:
         extra_columns.append(tables.Column("tuned by", [tuned_by] * len(rows), is_note=True))
     page().print(tables.as_rich(comparisons.table(rows, x=x) + extra_columns))

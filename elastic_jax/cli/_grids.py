@@ -102,6 +102,31 @@ def by_variant(
     return found
 
 
+def _parse_cell(text: str) -> tuple[set[tuple[str, str]], str]:
+    """Split "gossip@alpha=1:step_size=0.2" into {("alpha", "1")} and "gossip.step_size=0.2"."""
+    match = re.fullmatch(r"([^@]+)@([^:]+=[^:]+):([\w-]+=.+)", text)
+    if match is None:
+        raise ValueError(f"--cell {text!r} cannot be read; it must be like gossip_sgd@alpha=0.1:step_size=0.2")
+    return {
+        (name, value or "") for name, value in map(assignments.split, match[2].split(","))
+    }, f"{match[1]}.{match[3]}"
+
+
+def check_cells(cells: Sequence[str], settings: Sequence[Mapping[str, str]]) -> None:
+    """Refuse a `--cell` that belongs to none of a study's settings."""
+    for text in cells:
+        if not any(of_cells([text], setting) for setting in settings):
+            known = "; ".join(",".join(map("=".join, setting.items())) for setting in settings)
+            raise ValueError(
+                f"--cell {text!r} names no column; {f'they are {known}' if known else '--over gives none'}"
+            )
+
+
+def of_cells(cells: Sequence[str], setting: Mapping[str, str]) -> list[str]:
+    """Return the texts for `--set` that the cells of one setting stand for."""
+    return [assignment for wanted, assignment in map(_parse_cell, cells) if wanted <= setting.items()]
+
+
 def _split_label(text: str) -> tuple[str, str]:
     """Split "topk=DDP" into a name and a variant; the label is optional."""
     match = re.fullmatch(r"([\w -]+)=(.+)", text)

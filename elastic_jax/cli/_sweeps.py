@@ -92,7 +92,7 @@ def plan(jobs: Mapping[Path, Job], accelerator: str) -> tuple[dict[str, Any], in
 
 
 def sweep(
-    job: Job, run_dir: Path, look: _comparing.Drawing, x: str | None, *, has_table: bool = True
+    job: Job, run_dir: Path, look: _comparing.Drawing, x: str | None, *, has_table: bool = True, mean_of_last: int = 1
 ) -> tuple[run.Tuning, dict[str, Any], int]:
     """Tune, print and write; return the result, its record, and status 1 if some variant always diverges."""
     tune = _prepare(job, run_dir)
@@ -135,7 +135,7 @@ def sweep(
         page().print(_distance_table(points, tuning.metric, f"{job.options['num_steps']} steps"), CAVEAT)
         return tuning, record, 0
 
-    comparison = _compare(tuning, job.variants, run_dir, look, x) if tuning.folders else None
+    comparison = _compare(tuning, job.variants, run_dir, look, x, mean_of_last) if tuning.folders else None
     bests = list(tuning.chosen.values())
     record |= {"best": _best_of(bests, tuning.metric), "tuned": bests, "comparison": comparison}
     record["figures"] = [*(comparison["figures"] if comparison else ()), *drawn]
@@ -152,13 +152,19 @@ def _best_of(rows: Sequence[Mapping[str, Any]], metric: str) -> Mapping[str, Any
 
 
 def study(
-    jobs: Mapping[Path, Job], over: Mapping[str, Sequence[str]], run_dir: Path, look: _comparing.Drawing, x: str | None
+    jobs: Mapping[Path, Job],
+    over: Mapping[str, Sequence[str]],
+    run_dir: Path,
+    look: _comparing.Drawing,
+    x: str | None,
+    *,
+    mean_of_last: int = 1,
 ) -> tuple[dict[str, Any], int]:
     """Sweep once for each {folder: job}; return the record, and status 1 if any sweep has it."""
     statuses = []
 
     def tune(folder: Path, /, **_: str) -> run.Tuning:
-        tuning, _record, status = sweep(jobs[folder], folder, look, x, has_table=False)
+        tuning, _record, status = sweep(jobs[folder], folder, look, x, has_table=False, mean_of_last=mean_of_last)
         statuses.append(status)
         return tuning
 
@@ -175,6 +181,9 @@ def study(
             f"The results are in {run_dir}"
         )
         tables.save(columns, run_dir / "sweep.csv")
+        if metric not in LABELS:  # a distance has no best point
+            for name in ("table.tex", "table.md"):
+                tables.save(comparisons.paper_table(result, mean_of_last=mean_of_last), run_dir / name)
         with look.styled():
             files = figures.save_twice(comparisons.draw_study(result), run_dir / "sweep")
     best = _best_of(points, metric)
@@ -302,7 +311,12 @@ def _save_points(file: Path, grids: Sequence[run.Tuned]) -> None:
 
 
 def _compare(
-    tuning: run.Tuning, variants: Mapping[str, _grids.Variant], run_dir: Path, look: _comparing.Drawing, x: str | None
+    tuning: run.Tuning,
+    variants: Mapping[str, _grids.Variant],
+    run_dir: Path,
+    look: _comparing.Drawing,
+    x: str | None,
+    mean_of_last: int,
 ) -> dict[str, Any]:
     """Compare the runs at the best points; return the record of `elastic-jax compare`."""
     points = {name: best["point"] for name, best in (tuning.chosen or {}).items()}
@@ -323,6 +337,7 @@ def _compare(
         look=look,
         x=x,
         labels=list(labels),
+        mean_of_last=mean_of_last,
         table_files=[stem.with_suffix(suffix) for suffix in (".tex", ".md", ".csv")],
         tuned_by=ACCURACIES.get(tuning.metric, "") if any(points.values()) else "",
     )

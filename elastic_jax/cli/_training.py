@@ -17,9 +17,11 @@ from jax.sharding import Mesh
 from rich.table import Table
 
 from elastic_jax import bands, base, oracles, processes, run, stacked
-from elastic_jax._core import layouts
+from elastic_jax._core import arguments, layouts
 from elastic_jax._io import units
+from elastic_jax._methods import timetables
 from elastic_jax._migrations.commands import NEWER_METRICS
+from elastic_jax._reports import tensorboard as tensorboard
 from elastic_jax._reports.console import Console, counting_seconds, page
 from elastic_jax._reports.plain_data import plain
 from elastic_jax.base import Algorithm, Params, Problem
@@ -50,6 +52,16 @@ class Prepared(NamedTuple):
     """The mesh that `_cores` has chosen after the problem was built without one."""
 
 
+def steps_of_rounds(algorithm: Algorithm, num_rounds: int) -> tuple[int, int]:
+    """Return the number of steps in `--num-rounds`, and in one round; print them."""
+    if (lengths := timetables.round_lengths(base.hyper_parameters(algorithm))) is None:
+        raise ValueError(f"--num-rounds does not apply: rounds of {algorithm.name} vary in length; give --num-steps")
+    first, period = lengths
+    num_rounds = arguments.integer("--num-rounds", num_rounds, low=1, high=(run.INIT - 1 - first) // period + 1)
+    print(f"A round has {units.as_count(period, 'step')}")
+    return first + (num_rounds - 1) * period, period
+
+
 def prepare(
     build: Callable[..., Algorithm],
     bound: Mapping[str, Any],
@@ -62,6 +74,7 @@ def prepare(
     own_starts: bool,
     interval: _intervals.Interval,
     measure: Sequence[str],
+    last_epochs: int | None,
     mesh: Mesh | None,
     may_choose_mesh: bool,
     needs_whole_objective: bool,
@@ -85,8 +98,9 @@ def prepare(
     planned = interval, num_steps, algorithm, params, problem, run_dir
     rarely = _intervals.choose_for_objective(*planned)
     sample_every = None if needs_whole_objective else _final_pass.choose_interval(*planned, rarely)
+    window = _usual.last_epochs(last_epochs, measure, algorithm, params, problem, num_steps)
     measured = _usual.metrics_of_run(
-        algorithm, params, problem, interval, None if sample_every else rarely, times, measure, run_dir
+        algorithm, params, problem, interval, None if sample_every else rarely, times, measure, run_dir, window
     )
     if sample_every:
         intensity = _final_pass.flops_per_parameter(problem, params)
@@ -115,12 +129,25 @@ OF_PROOFS = (PROOFS, RATE_TERMS, "rate_sums")
 """Metrics of `--prove`, which are not shown with the others."""
 
 
-def start_of(prepared: Prepared, proofs: Proofs | None) -> Callable[[], run.Result]:
+def start_of(prepared: Prepared, proofs: Proofs | None, *, to_tensorboard: bool = False) -> Callable[[], run.Result]:
     """Return the call that trains, watched by the checks if there are any."""
     start = prepared.start
+    if to_tensorboard and processes.writes(start.keywords["mesh"]):
+        start = partial(_with_tensorboard, prepared, metrics=start.keywords["metrics"])
     if proofs is None:  # parameters that were created on the mesh are large, and nothing else refers to them
         return partial(start, donate_params=hasattr(prepared.problem.init, "mesh"))
     return partial(proofs.watched, partial(start, metrics=start.keywords["metrics"] | proofs.metrics))
+
+
+def _with_tensorboard(prepared: Prepared, watch: Callable[..., None] = lambda *_: None, **options: Any) -> run.Result:
+    given = prepared.start.keywords
+    with tensorboard.watching(prepared.run_dir, given["metrics"], has_seeds=given["seeds"] is not None) as write:
+
+        def watch_and_write(*news: Any) -> None:
+            write(*news)
+            watch(*news)
+
+        return prepared.start(watch=watch_and_write, **options)
 
 
 class Proofs:

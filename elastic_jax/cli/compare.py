@@ -73,10 +73,12 @@ class Compare(Look):
     """
     _: KW_ONLY
     x: str | None = None
-    """Compare by steps, gradients, bits, seconds, examples or epochs.
+    """Compare by steps, gradients, bits, seconds, examples, epochs or rounds.
 
     Default: by the first four, if they were measured.
     """
+    mean_of_last: int = 1
+    """Show the mean of so many last measurements of --metric, instead of the last one."""
     pool_seeds: bool = False
     """Pool folders that differ only in their seed into a mean with its interval.
 
@@ -126,6 +128,7 @@ class Compare(Look):
             look=self.look(),
             x=self.x,
             is_pooled=self.pool_seeds,
+            mean_of_last=self.mean_of_last,
             labels=self.label,
             after=[_parse_named_number("--after", text, "WHAT=AMOUNT, e.g. bits=1e9") for text in self.after],
             goals=[_parse_named_number("--reach", text, "a number, or METRIC=VALUE") for text in self.reach],
@@ -168,7 +171,7 @@ class Plot(Look):
     metric: str | None = None
     """Only these metrics, e.g. loss or loss,staleness."""
     x: str = "steps"
-    """The horizontal axis: steps, gradients, bits, seconds, examples or epochs."""
+    """The horizontal axis: steps, gradients, bits, seconds, examples, epochs or rounds."""
 
     def execute(self) -> tuple[dict[str, Any], int]:
         """Draw the curves; return {figures} and status 0."""

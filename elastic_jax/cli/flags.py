@@ -276,6 +276,7 @@ def quit_with(status: int) -> NoReturn:
 MAY_CHANGE = (
     *("json", "num_steps", "run_dir", "checkpoint_every", "root", "widen", "final_seeds", "dry_run", "accelerator"),
     *("no_engine", "details", "all_entries", "log", "style", "font", "x", "seed_strategy", "on_change"),
+    *("num_rounds", "tensorboard", "mean_of_last", "cell"),
     *NAMES,
 )
 
@@ -336,7 +337,8 @@ class Flags:
 
     Example: --set period=8 'delays=uniform(4)' 'compressor=top_k(0.01)'
     error_feedback=True 'optimizer=adam(0.001)'. In a schedule, num_updates is the
-    length of the run: 'optimizer=adam(linear_schedule(0.01,0,num_updates))'.
+    length of the run: 'optimizer=adam(linear_schedule(0.01,0,num_updates))', and epoch
+    that of an epoch: 'optimizer=sgd(linear_schedule(0,0.1,5*epoch))'.
     """
     clock: str | None = field(default=None, kw_only=True)
     """Seconds that a worker needs for a gradient.
@@ -374,6 +376,8 @@ class Flags:
     it takes at most a tenth of a long run's operations. A short run of train
     measures it only at the end, and a sample of it before.
     """
+    measure_last_epochs: int | None = field(default=None, kw_only=True)
+    """Measure the accuracies and other costly metrics of --measure only after each of so many last epochs."""
     checkpoint_every: int | None = None
     """Save a checkpoint every so many steps; default: only at the end or when interrupted."""
     on_change: Literal["raise", "continue"] = field(default="raise", kw_only=True)
@@ -412,6 +416,7 @@ class Flags:
         arguments.integer("--seed", self.seed, low=-(2**63), high=2**63 - 1)
         for name in measure:
             arguments.one_of("--measure", name, _usual.OF_GRADIENTS + _usual.OF_OBJECTIVE)
+        _usual.check_last_epochs(self.measure_last_epochs, measure)
 
     @property
     def chosen_interval(self) -> int | None:

@@ -27,6 +27,7 @@ _PASSED_ON = (
     "own_starts",
     "seed_strategy",
     "measure",
+    "measure_last_epochs",
     "checkpoint_every",
     "on_change",
 )
@@ -63,7 +64,8 @@ class Sweep(Look, Engine, DryRun, Devices, Flags):
     with the variant's name: --over local_sgd.period=1,8 --set my_sgd.momentum=0.9
 
     To study the number of workers, or non-IID data: --over num_workers=2,4,8, or
-    --problem-set split=dirichlet --over alpha=0.1,1,10
+    --problem-set split=dirichlet --over alpha=0.1,1,10. Such a study writes table.tex,
+    with the variants in rows and the values in columns.
     """
 
     algorithm: str
@@ -84,6 +86,13 @@ class Sweep(Look, Engine, DryRun, Devices, Flags):
     You can also sweep num_workers, or an argument of the problem such as alpha or
     batch_size. The result is then drawn against that argument. If the variant has an
     argument of the same name, problem.NAME selects the problem's argument.
+    """
+    cell: Annotated[tuple[str, ...], tyro.conf.UseAppendAction, tyro.conf.arg(metavar="VARIANT@SETTING:NAME=VALUE")] = (
+        field(default=(), kw_only=True)
+    )
+    """Give one cell of the table its own argument, in place of tuning it. This flag can be repeated.
+
+    Example: --over alpha=1,0.1 --cell gossip_sgd@alpha=0.1:step_size=0.2
     """
     widen: bool = field(default=False, kw_only=True)
     """Extend the grid while the best value of a real-valued argument is at its edge.
@@ -113,8 +122,10 @@ class Sweep(Look, Engine, DryRun, Devices, Flags):
 
     The names are the same as in `train`, e.g. test_accuracy distance_in_updates.
     """
+    mean_of_last: int = field(default=1, kw_only=True)
+    """Show the mean of so many last measurements in the tables of several variants."""
     x: str | None = field(default=None, kw_only=True)
-    """Compare several variants by steps, gradients, bits, seconds, examples or epochs.
+    """Compare several variants by steps, gradients, bits, seconds, examples, epochs or rounds.
 
     Default: by the first four.
     """
@@ -137,7 +148,9 @@ class Sweep(Look, Engine, DryRun, Devices, Flags):
 
     def config(self) -> dict[str, Any]:
         """Return the flags that define the runs of the grid."""
-        return {name: value for name, value in super().config().items() if name != "measure"}
+        return {
+            name: value for name, value in super().config().items() if name not in ("measure", "measure_last_epochs")
+        }
 
     def execute(self) -> tuple[dict[str, Any], int]:
         """Train; return all points, the best point, and any comparison of variants."""
@@ -151,6 +164,7 @@ class Sweep(Look, Engine, DryRun, Devices, Flags):
         self._check()
         run_dir = self._folder(studied)
         settings = [dict(zip(studied, texts, strict=True)) for texts in itertools.product(*studied.values())]
+        _grids.check_cells(self.cell, settings)
         if studied:
             _grids.check_num_points(self._job(settings[0], over).methods.values(), len(settings))
         jobs = {_studies.folder_of(run_dir, setting): self._job(setting, over) for setting in settings}
@@ -159,9 +173,11 @@ class Sweep(Look, Engine, DryRun, Devices, Flags):
 
         config = self.config() | {"num_steps": self.num_steps}
         if studied:
-            record, status = _sweeps.study(jobs, studied, run_dir, self.look(), self.x)
+            record, status = _sweeps.study(jobs, studied, run_dir, self.look(), self.x, mean_of_last=self.mean_of_last)
         else:
-            _, record, status = _sweeps.sweep(jobs[run_dir], run_dir, self.look(), self.x)
+            _, record, status = _sweeps.sweep(
+                jobs[run_dir], run_dir, self.look(), self.x, mean_of_last=self.mean_of_last
+            )
         return {"config": config, **record}, status
 
     def _check(self) -> None:
@@ -176,8 +192,9 @@ class Sweep(Look, Engine, DryRun, Devices, Flags):
         arguments.one_of("--metric", self.metric, _tuning.METRICS)
         if self.metric == "validation_accuracy" and self.data is None:
             raise ValueError("--metric validation_accuracy needs --data, from which it holds examples out")
-        if "," not in self.algorithm and (self.measure or self.x or self.log):
-            raise ValueError("--measure, --x and --log are for the comparison of several variants")
+        arguments.positive_integer("--mean-of-last", self.mean_of_last)
+        if "," not in self.algorithm and (self.measure or self.x or self.log or self.mean_of_last > 1):
+            raise ValueError("--measure, --mean-of-last, --x and --log are for the comparison of several variants")
         with figures.paper(self.style, font=self.font):
             arguments.one_of("--x", self.x or "steps", comparisons._runs.AXES)
             arguments.one_of("--log", self.log or "none", comparisons.LOG)
@@ -211,7 +228,9 @@ class Sweep(Look, Engine, DryRun, Devices, Flags):
         own = replace(self, num_workers=num_workers, problem_set=(*self.problem_set, *map("=".join, values.items())))
         mesh = self.mesh(num_workers)
 
-        variants = _grids.by_variant(self.algorithm, self.step_size, self.set, over)
+        variants = _grids.by_variant(
+            self.algorithm, self.step_size, (*self.set, *_grids.of_cells(self.cell, setting)), over
+        )
         if is_alone:
             variants = {registry.short_name(variant.algorithm): variant for variant in variants.values()}
         shared = {field.name: getattr(own, field.name) for field in (*fields(Flags), *fields(Devices))}

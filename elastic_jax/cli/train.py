@@ -36,6 +36,11 @@ class Train(Engine, DryRun, Distributed, Flags):
     With several processes, each process has this many virtual devices, but uses all
     GPUs or TPUs that it sees. Under SLURM and Open MPI, a process sees one GPU.
     """
+    num_rounds: int | None = field(default=None, kw_only=True)
+    """Train for so many rounds, instead of --num-steps. By default, each round is then measured.
+
+    A round is a period of local steps, or the local epochs of a federated method.
+    """
     run_dir: Path | None = None
     """Folder for the configuration, metrics and checkpoints.
 
@@ -70,7 +75,13 @@ class Train(Engine, DryRun, Distributed, Flags):
     grad_second_moment, distance_in_updates and test_accuracy. The last adds a curve;
     the final test accuracy is always stored. Without --measure-every, the metrics that
     need a pass over the data are measured every 100 steps.
+
+    mean_worker_accuracy and worst_worker_accuracy test each worker's own model.
+    mean_client_accuracy and worst_client_accuracy test the global model on each client's
+    held-out examples, if the data have owners.
     """
+    tensorboard: bool = field(default=False, kw_only=True)
+    """Also write the curves to RUN_DIR/tensorboard while training. Needs tensorboardX."""
     json: OptionalFile = None
     """Write {config, metrics, final, run_dir, layout, proofs} to this file;
     with --dry-run {accelerator, programs, memory_bytes, fits, hours, ...}."""
@@ -86,15 +97,21 @@ class Train(Engine, DryRun, Distributed, Flags):
         from elastic_jax.cli import _guessing, _training
 
         prepared, guess = self.prepared()
+        options = prepared.start.keywords
         proofs = None
         if self.prove:
-            proofs = _training.Proofs(prepared, self.measure_every, self.measure, self.details, self.all_entries)
-        start = _training.start_of(prepared, proofs)
+            proofs = _training.Proofs(
+                prepared, options["config"]["measure_every"], self.measure, self.details, self.all_entries
+            )
+        start = _training.start_of(prepared, proofs, to_tensorboard=self.tensorboard and not self.dry_run)
         if self.dry_run:
             return dry_run.report(start, name=Path(self.algorithm).name, accelerator=self.accelerator)
 
         result, remarks = _training.train(start, prepared)
-        record: dict[str, Any] = {"config": self.config() | {"num_steps": self.num_steps}}
+        record: dict[str, Any] = {
+            "config": self.config()
+            | {"num_steps": options["num_steps"], "measure_every": options["config"]["measure_every"]}
+        }
         record |= _training.report(prepared, result, remarks, self.data, self.measure)
         _guessing.warn_if_worse(self.problem, self.prepare, prepared.problem, guess, record["final"])
         if proofs is None:
@@ -111,6 +128,10 @@ class Train(Engine, DryRun, Distributed, Flags):
         from elastic_jax.run._storage import run_folder
 
         self.check_ranges(self.measure)
+        if self.num_rounds is not None and self.num_steps != Train.num_steps:
+            raise ValueError("--num-steps and --num-rounds are both given; give one of them")
+        if self.tensorboard:
+            _training.tensorboard.writer_class()
         run_dir = arguments.folder("--run-dir", self.run_dir or Path("runs") / self.default_name(self.algorithm))
         requested = {}
         if not (self.num_devices or self.dry_run or self.is_multiprocess()):
@@ -122,17 +143,25 @@ class Train(Engine, DryRun, Distributed, Flags):
             problem, dataset = _inputs.build_problem(source, self.num_workers, mesh, [self.algorithm])
         bound |= _inputs.sizes_as_weights(self.algorithm, bound, problem, [run_dir])
 
+        build = partial(_inputs.build_variant, self.algorithm, self.step_size)
+        num_steps, every = self.num_steps, self.chosen_interval
+        if self.num_rounds is not None:
+            algorithm = build(problem.oracle, num_workers=problem.num_workers, **bound)
+            num_steps, period = _training.steps_of_rounds(algorithm, self.num_rounds)
+            every = every or period
+
         prepared = _training.prepare(
-            partial(_inputs.build_variant, self.algorithm, self.step_size),
+            build,
             bound,
             times,
             problem,
-            num_steps=self.num_steps,
+            num_steps=num_steps,
             run_dir=run_dir,
             seed=self.seed,
             own_starts=self.own_starts,
-            interval=_intervals.Interval.of("--measure-every", self.chosen_interval),
+            interval=_intervals.Interval.of("--measure-every", every),
             measure=self.measure,
+            last_epochs=self.measure_last_epochs,
             mesh=mesh,
             may_choose_mesh=bool(requested),
             needs_whole_objective=self.prove and "curvature" in self.measure,  # the theorem needs f(x_0)
@@ -141,7 +170,7 @@ class Train(Engine, DryRun, Distributed, Flags):
             seed_strategy=self.seed_strategy,
             checkpoint_every=self.checkpoint_every,
             on_change=self.on_change,
-            config=self.config() | requested,
+            config=self.config() | requested | {"measure_every": int(every or self.measure_every)},
             config_defaults=self.defaults(),
         )
         return prepared, _guessing.best_guess(self.problem, dataset)

@@ -15,7 +15,7 @@ parameters do, or their objectives at the same initial parameters by more than 1
 
 Examples are the gradients of all workers times the batch size. A full gradient counts
 as many examples as a worker has on average. Epochs are unknown with a loader other than
-`data.batches`.
+`data.batches`. A round is a period of local steps, or one step of a method without them.
 
 If a run has not measured the objective, all are compared by the sampled objective if
 they have that, and otherwise by the loss.
@@ -48,6 +48,7 @@ from elastic_jax.comparisons._runs import (
 )
 from elastic_jax.comparisons._studies import (
     draw_study as draw_study,
+    paper_table as paper_table,
     study_rows as study_rows,
     study_table as study_table,
 )

@@ -29,8 +29,8 @@ class Row(NamedTuple):
     totals: dict[str, float | None]
     """The totals that the run has spent, as means over seeds; None if not measured.
 
-    The keys are "total_gradients", "total_bits", "total_seconds", "total_examples" and
-    "total_epochs".
+    The keys are "total_gradients", "total_bits", "total_seconds", "total_examples",
+    "total_epochs" and "total_rounds".
     """
     value: Band
     """The metric at its last measurement: the mean over seeds with its 95 % band.
@@ -86,6 +86,7 @@ def compare(
     *,
     after: Sequence[tuple[str, float]] = (),
     reach: Sequence[tuple[str, float] | tuple[str, str, float]] = (),
+    mean_of_last: int = 1,
 ) -> list[Row]:
     """Compare the settings and results of runs, and return one row for each run.
 
@@ -95,14 +96,16 @@ def compare(
             the default, see `shared_metric`.
         after: budgets as pairs (cost, amount), such as ("bits", 1e9). The metrics are
             also compared when each run has spent that amount. A cost is "steps",
-            "gradients", "bits", "seconds", "examples" or "epochs", and an amount
-            is > 0.
+            "gradients", "bits", "seconds", "examples", "epochs" or "rounds", and an
+            amount is > 0.
         reach: goals as pairs (metric, value), such as ("loss", 0.5). The runs are also
             compared by what they spent until the metric's mean over seeds reached that
             value. Losses, errors and distances have to fall to the goal, and accuracies
             to rise. For another metric, say which: ("reward", ">=", 10) or
             ("regret", "<=", 0.1).
+        mean_of_last: the number of last measurements whose mean is a metric's value, >= 1.
     """
+    arguments.positive_integer("mean_of_last", mean_of_last)
     metrics = _runs.shared_metrics(runs, metric)
     for cost, amount in after:
         arguments.one_of("cost in `after`", cost, AXES)
@@ -125,7 +128,7 @@ def compare(
     ):
         num_steps = _doubts.num_steps(run)
         totals = {total: run.along(total, np.array([num_steps])) for total, *_ in AXES.values() if total}
-        values = {metric: _runs.final_band(run, metric) for metric in metrics}
+        values = {metric: _runs.final_band(run, metric, mean_of_last) for metric in metrics}
         amounts = [(metric, *spent) for spent in after for metric in metrics]
         num_seeds = len(_runs.metric_curve(run, metrics[0])[1])
         has_accuracy = run.name_of("test_accuracy") not in (None, *map(run.name_of, metrics))

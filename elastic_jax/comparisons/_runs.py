@@ -25,7 +25,7 @@ TOTALS = {"total_gradients": "gradients", "total_bits": "Mbit sent", "total_seco
 UNITS = {"total_bits": 1e6}
 GAP = "suboptimality"
 """The metric f - f*, which `with_gap` adds."""
-_PART = r"(.*\.)?((test|val|validation|train|sampled|weighted|top_?\d+)_)*"
+_PART = r"(.*\.)?((test|val|validation|train|sampled|weighted|mean|worst|worker|client|top_?\d+)_)*"
 _RISING = re.compile(rf"{_PART}(accuracy|bleu)|total_\w+")
 _FALLING = re.compile(
     rf"{_PART}(loss|objective|(squared_)?error|perplexity|grad_norm_sq|(consistency|consensus)_distance_sq\w*)"
@@ -53,7 +53,7 @@ COSTS = {
     "seconds": Cost("total_seconds", TOTALS["total_seconds"], "seconds"),
 }
 """The horizontal axes that are shown by default."""
-AXES = COSTS | {name: Cost(f"total_{name}", name, name) for name in ("examples", "epochs")}
+AXES = COSTS | {name: Cost(f"total_{name}", name, name) for name in ("examples", "epochs", "rounds")}
 """All choices for the horizontal axis."""
 _FLAT = 0.01
 """Relative difference up to which two measurements count as equal.
@@ -237,15 +237,33 @@ def subsample(steps: np.ndarray, values: np.ndarray, most: int) -> tuple[np.ndar
     return steps[indices], values[:, indices]
 
 
-def final_band(run: StoredRun, metric: str) -> Band:
-    """Return a metric's last mean over seeds, with its band.
+def final_band(run: StoredRun, metric: str, mean_of_last: int = 1) -> Band:
+    """Return the mean over seeds of `last_values`, with its band."""
+    values = last_values(run, metric, mean_of_last)
+    return Band(*(np.asarray(np.nan),) * 3) if values is None else bands.of_metric(metric, values)
 
-    The result is NaN if the run diverged and did not measure the metric then.
+
+def last_values(run: StoredRun, metric: str, mean_of_last: int = 1) -> np.ndarray | None:
+    """Return each seed's mean of a metric's last measurements, float64[S].
+
+    The result is None if the run diverged and did not measure the metric then.
+
+    Raises:
+        ValueError: the run has fewer measurements.
     """
     steps, values = metric_curve(run, metric)
     diverged_at = _doubts.diverged_at(run)
-    is_outdated = diverged_at is not None and (steps[-1] < diverged_at or run.divergence is not None)
-    return Band(*(np.asarray(np.nan),) * 3) if is_outdated else bands.of_metric(metric, values[:, -1])
+    if diverged_at is not None and (steps[-1] < diverged_at or run.divergence is not None):
+        return None
+    if mean_of_last == 1:
+        return values[:, -1]
+    if len(steps) > 2 and steps[-1] - steps[-2] == 1 < steps[-2] - steps[-3]:  # before and after the last step
+        values = np.delete(values, -2, axis=1)
+    values = values[:, np.argmax(~np.isnan(values).all(axis=0)) :]  # it may have been measured only in the end
+    if values.shape[1] < mean_of_last:
+        found = f"{run.folder} has {values.shape[1]} measurements of {metric}"
+        raise ValueError(f"mean_of_last = {mean_of_last} is out of range; {found}")
+    return values[:, -mean_of_last:].mean(axis=1)
 
 
 def is_finite(run: StoredRun) -> bool:

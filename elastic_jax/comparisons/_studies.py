@@ -8,6 +8,7 @@ import numpy as np
 from matplotlib.figure import Figure
 
 from elastic_jax import bands, figures, tables
+from elastic_jax._core import arguments
 from elastic_jax._metrics import weighting
 from elastic_jax._reports.plain_data import of_band
 from elastic_jax.comparisons import _rows, _runs
@@ -73,6 +74,56 @@ def study_table(study: Study) -> list[tables.Column]:
     return columns
 
 
+def paper_table(study: Study, *, mean_of_last: int = 1) -> list[tables.Column]:
+    """Return the table of a paper, for `tables.save`: a row for each method, and a column for each setting.
+
+    A cell is that of the method's best point for the setting. It shows the first metric that
+    the comparison has measured, or else the test accuracy, or else the metric of the study.
+    Accuracies are in per cent.
+
+    Args:
+        study: the result of `run.study`.
+        mean_of_last: the number of last measurements whose mean is a run's value, >= 1. Above 1,
+            it needs the runs of a comparison of several methods.
+    """
+    arguments.positive_integer("mean_of_last", mean_of_last)
+    found = [_cells(tuning, mean_of_last) for tuning in study.tunings]
+    metrics = {metric for metric, _ in found if metric}
+    methods = list(dict.fromkeys(name for _, cells in found for name in cells))
+    columns = [tables.Column("method", methods)]
+    is_accuracy = all(metric.endswith("accuracy") for metric in metrics)
+    for setting, (metric, cells) in zip(study.settings, found, strict=True):
+        heading = ", ".join(f"{_label(name)} = {text}" for name, text in setting.items())
+        values = [cells.get(name, np.array([np.nan])) for name in methods]
+        estimates = [bands.of_metric(metric, seeds) for seeds in values]
+        columns.append(
+            tables.per_cent(heading, values) if is_accuracy else tables.Column(heading, estimates, undefined="diverged")
+        )
+    note = " or ".join(map(_label, sorted(metrics))) + ", per cent" * is_accuracy
+    note += f", mean of the last {mean_of_last} measurements" * (mean_of_last > 1)
+    return [*columns, tables.Column("cells:", [note] * len(methods), is_note=True)]
+
+
+def _cells(tuning: Tuning, mean_of_last: int) -> tuple[str, dict[str, np.ndarray]]:
+    """Return the metric of a table's column, and {method: its values over seeds, float[S]}."""
+    if tuning.chosen is None:
+        if mean_of_last > 1:
+            raise ValueError(f"mean_of_last = {mean_of_last} is for the comparison of several methods")
+        metric = "test_accuracy" if "test_accuracy" in tuning.grids[0].other_metrics else tuning.metric
+        return metric, {grid.method: grid.sweep.last(metric)[grid.ranking()[0]] for grid in tuning.grids}
+    if not tuning.folders:
+        return "", {}
+    runs = dict(zip(tuning.folders, _runs.read(list(tuning.folders.values())).values(), strict=True))
+    candidates = (*tuning.shown, "test_accuracy", weighting.METRIC, _runs.shared_metric(runs))
+    metric = next(name for name in candidates if all(run.name_of(name) for run in runs.values()))
+    values = {name: _runs.last_values(run, metric, mean_of_last) for name, run in runs.items()}
+    return metric, {name: seeds for name, seeds in values.items() if seeds is not None}
+
+
+def _label(name: str) -> str:
+    return "α" if name == "alpha" else name.replace("_", " ")
+
+
 def draw_study(study: Study) -> Figure:
     """Draw the metric of a study against the first name of its settings.
 
@@ -102,7 +153,7 @@ def draw_study(study: Study) -> Figure:
         on_line = [index for index in order if lines[index] == line]
         band = bands.Band(*ends[on_line].T)
         figures.draw(axis, positions[on_line], band, marker="o", label=figures.plain_text(line), **look)
-    axis.set(xlabel=figures.plain_text(x_name), ylabel=figures.plain_text(LABELS.get(metric, metric)))
+    axis.set(xlabel=figures.plain_text(_label(x_name)), ylabel=figures.plain_text(LABELS.get(metric) or _label(metric)))
     if np.fmax.reduce(ends[:, 0]) > 20 * np.fmin.reduce(ends[:, 0]) > 0:
         axis.set_yscale("log")
     figures.legend(figure, [axis], columns=3)

@@ -58,6 +58,8 @@ class Dataset(NamedTuple):
     """int[m]. The worker that owns each training example, if the file says so."""
     target_name: str | None = None
     """The heading of the predicted column, if the data set is a table."""
+    test_workers: np.ndarray | None = None
+    """int[k]. The worker that owns each test example, if that is known."""
 
 
 def for_validation(dataset: Dataset, num_validation: int | None = None) -> Dataset:
@@ -88,6 +90,7 @@ def for_validation(dataset: Dataset, num_validation: int | None = None) -> Datas
         test_inputs=inputs[held_out],
         test_targets=targets[held_out],
         workers=None if dataset.workers is None else dataset.workers[rest],
+        test_workers=None if dataset.workers is None else dataset.workers[held_out],
     )
 
 
@@ -263,6 +266,7 @@ def from_parts(
     look_like_labels = bool((all_targets == np.round(all_targets)).all()) and len(np.unique(all_targets)) <= MAX_CLASSES
     has_classes = look_like_labels if regression is None else not regression
 
+    test_workers = None
     if len(inputs) == 1:
         is_test = np.zeros(len(all_targets), bool)
         if test_every is not None:
@@ -275,14 +279,19 @@ def from_parts(
                 is_test[np.unique(workers, return_index=True)[1]] = False
         inputs = [inputs[0][~is_test], inputs[0][is_test]]
         targets = [targets[0][~is_test], targets[0][is_test]]
-        workers = None if workers is None else workers[~is_test]
+        if workers is not None:
+            workers, test_workers = workers[~is_test], workers[is_test]
 
     if not has_classes:
         train_numbers, test_numbers = (as_float32(f"{name}: the target", values) for values in targets)
-        return Dataset(name, inputs[0], train_numbers, inputs[1], test_numbers, 0, workers=workers)
+        return Dataset(
+            name, inputs[0], train_numbers, inputs[1], test_numbers, 0, workers=workers, test_workers=test_workers
+        )
     labels = np.unique(all_targets)
     train_labels, test_labels = (np.searchsorted(labels, values).astype(np.int32) for values in targets)
-    return Dataset(name, inputs[0], train_labels, inputs[1], test_labels, len(labels), labels, workers)
+    return Dataset(
+        name, inputs[0], train_labels, inputs[1], test_labels, len(labels), labels, workers, test_workers=test_workers
+    )
 
 
 def as_float32(what: str, values: np.ndarray) -> np.ndarray:

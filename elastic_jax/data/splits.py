@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from functools import partial, wraps
@@ -21,6 +22,7 @@ Made = TypeVar("Made")
 
 DIRICHLET = ("dirichlet", "dirichlet_balanced", "dirichlet_equal")
 SPLITS = ("iid", "by_label", *DIRICHLET, "in_order", "by_worker", "two_classes")
+K_CLASSES = re.compile(r"([1-9][0-9]{0,8})_class(?:es)?")
 NUM_DRAWS = 10
 """How often a split is drawn before it is refused. More draws would favour rare, even splits."""
 MOST_PADDING = 1 / 3
@@ -166,6 +168,9 @@ def partition(
     - "two_classes" is the split of the FedAvg paper. It sorts the examples by label,
       cuts them into 2n parts, and gives each worker two parts at random. Most workers
       then have two classes, provided that each class fills many parts.
+    - "1_class", "2_classes", "3_classes" and so on give each worker exactly k of the c labels:
+      label i mod c, and k - 1 others at random. The workers with a label share its examples
+      equally, so sizes differ. Every label must go to some worker, which n >= c ensures.
 
     Args:
         num_examples: the number of examples m.
@@ -188,7 +193,7 @@ def partition(
     networks", ICML 2019, arXiv:1905.12022 (recalled), section 4: one Dirichlet draw for
     each label.
 
-    Source of "dirichlet_balanced": NIID-Bench, arXiv:2102.02079 (second hand); RelaySGD,
+    Source of "dirichlet_balanced" and k classes: NIID-Bench, arXiv:2102.02079 (second hand); RelaySGD,
     arXiv:2110.04175 (recalled), uses it too.
 
     Source of "dirichlet_equal": Hsu, Qi, Brown, 2019, arXiv:1909.06335 (second hand). Their
@@ -199,7 +204,9 @@ def partition(
     """
     num_examples = arguments.positive_integer("num_examples", num_examples)
     num_workers = arguments.integer("num_workers", num_workers, low=1, high=num_examples)
-    split = arguments.one_of("split", split, SPLITS)
+    k_classes = K_CLASSES.fullmatch(split) if isinstance(split, str) else None
+    if not k_classes:
+        arguments.one_of("split", split, (*SPLITS, "1_class", "2_classes", "3_classes"))
     rng = arguments.seeded_generator(seed)
     min_size = arguments.integer("min_size", min_size, low=1, high=num_examples // num_workers)
     if split not in DIRICHLET and alpha is not None:
@@ -222,6 +229,9 @@ def partition(
         if len(groups) != num_workers:
             raise ValueError(f"num_workers = {num_workers}; it must be {len(groups)}, as many as own the examples")
         return groups
+    if k_classes:
+        number = arguments.integer(f"the k of split = {split!r}", int(k_classes[1]), low=1, high=len(groups))
+        return _with_k_classes(rng, groups, num_workers, number, min_size)
 
     if alpha is None:
         raise ValueError(f"alpha = None with split = {split!r}; it must be a number in [1e-3, 1e6], e.g. 0.5")
@@ -249,6 +259,28 @@ def _with_min_size(draw: Callable[[], list[np.ndarray]], min_size: int, split: s
 def _two_parts_each(rng: np.random.Generator, order: np.ndarray, num_workers: int) -> list[np.ndarray]:
     parts = np.array_split(order, 2 * num_workers)
     return [np.append(parts[first], parts[second]) for first, second in rng.permutation(len(parts)).reshape(-1, 2)]
+
+
+def _with_k_classes(
+    rng: np.random.Generator, groups: list[np.ndarray], num_workers: int, number: int, min_size: int
+) -> list[np.ndarray]:
+    """Give worker i the label i mod c, and `number` - 1 others."""
+    for _ in range(NUM_DRAWS):
+        ranks = rng.random((num_workers, len(groups)))
+        ranks[np.arange(num_workers), np.arange(num_workers) % len(groups)] = -1
+        has_label = ranks.argsort().argsort() < number
+        num_owners = has_label.sum(axis=0)
+        if not np.all((num_owners > 0) & (num_owners <= [len(group) for group in groups])):
+            continue
+        pieces = [iter(np.array_split(group, count)) for group, count in zip(groups, num_owners, strict=True)]
+        parts = [np.concatenate([next(pieces[label]) for label in np.flatnonzero(row)]) for row in has_label]
+        if min(map(len, parts)) >= min_size:
+            return [rng.permutation(part) for part in parts]
+    raise ValueError(
+        f"{number} of the {len(groups)} labels for each of {num_workers} workers left a label without a worker, or a "
+        f"worker with too few examples, in each of {NUM_DRAWS} draws; use at least as many workers as labels, and "
+        "few enough for the rarest label"
+    )
 
 
 def _shares_of_labels(
@@ -304,6 +336,19 @@ def labels_of(dataset: Dataset, split: str) -> np.ndarray:
     if dataset.workers is None:
         raise ValueError(f"split = 'by_worker' needs labels, or a column 'worker' in {dataset.name}. {NAME_OWNERS}")
     return dataset.workers
+
+
+def owners_of_test_examples(dataset: Dataset) -> np.ndarray | None:
+    """Return the worker that "by_worker" gives the owner of each test example: int32[k], -1 for an unknown one."""
+    if dataset.workers is None or dataset.test_workers is None:
+        return None
+    if np.shape(dataset.test_workers) != dataset.test_inputs.shape[:1]:
+        raise ValueError(
+            f"dataset.test_workers has shape {list(np.shape(dataset.test_workers))}; it must have an owner for each of "
+            f"the {len(dataset.test_inputs)} test examples, or be None"
+        )
+    ids = np.unique(dataset.workers)
+    return np.where(np.isin(dataset.test_workers, ids), np.searchsorted(ids, dataset.test_workers), -1).astype(np.int32)
 
 
 def by_owners(function: Callable[Given, Made]) -> Callable[Given, Made]:

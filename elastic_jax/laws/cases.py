@@ -126,6 +126,7 @@ PARTS: Mapping[str, Mapping[str, Any]] = {
         "from_networkx": shares.from_networkx(networkx.DiGraph([(0, 1), (1, 2), (2, 3), (3, 0), (0, 2), (0, 3)])),
     },
     "delay": {"1": 1, "2": 2},
+    "num_pushes": {"2": 2},
     "consensus_step_size": {"0.3": 0.3},
     "num_sampled": {"2": 2},
     "worker_weights": {"1, 2, 3, 4": (1.0, 2.0, 3.0, 4.0)},

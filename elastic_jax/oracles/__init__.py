@@ -33,7 +33,7 @@ from elastic_jax._core import arguments, descriptions, faults, frozen_weights, l
 from elastic_jax._core.tracing import call_alone
 from elastic_jax._engine import packing
 from elastic_jax.base import Oracle, Params, PyTree, _num_workers_of_step
-from elastic_jax.oracles import batches, microbatches, on_mesh, one_worker, strategies
+from elastic_jax.oracles import batches, epochs, microbatches, on_mesh, one_worker, strategies
 from elastic_jax.oracles.one_worker import Weighted as Weighted
 
 
@@ -276,6 +276,12 @@ def _shard_sizes_of(oracle: Any) -> tuple[int, ...]:
     return () if wrapper is None else wrapper.shard_sizes
 
 
+def _test_owners_of(oracle: Any) -> Any:
+    """Return the worker of each test example, int32[k], if the oracle is that of a problem that knows them."""
+    wrapper = _find_loss_wrapper(oracle)
+    return None if wrapper is None else wrapper.test_owners
+
+
 def _frozen_of(oracle: Any) -> frozen_weights.Frozen | None:
     """Return the frozen weights of an oracle from `supervised.build`, if it has any."""
     return frozen_weights.bound_in(_find_loss_wrapper(oracle))
@@ -491,6 +497,7 @@ def _evaluate(
 ) -> tuple[Array, PyTree]:
     """Draw the batches, then evaluate the stack."""
     k = keys.shape[0]
+    data, places = epochs.split(data)
     frozen = frozen_weights.bound_in(value_and_grad)
     shared: dict[str, Any] = {} if frozen is None else {"frozen": frozen.as_in(data)}
     data = frozen_weights.detach(data)
@@ -500,13 +507,25 @@ def _evaluate(
     if mesh is None and strategy != "pmap":
         mesh = layouts.default_mesh_of(views)
     num_devices = _num_devices(k, data, strategy, mesh)
-    draw = partial(batches.draw, batch_size=batch_size, takes_key=takes_key)
+    skips = places is not None and platforms.is_cpu()  # an accelerator computes all workers at once
+
+    def draw(keys: Array, data: PyTree, workers: Array | None, places: epochs.Places | None) -> tuple[PyTree, ...]:
+        drawn = batches.draw(keys, data, workers, places, batch_size=batch_size, takes_key=takes_key)
+        return (*drawn, places.is_active) if places and skips else drawn
+
+    function = partial(epochs.if_active, jax.jit(value_and_grad, inline=True)) if skips else value_and_grad
     evaluate: on_mesh.Evaluate = partial(
-        strategies.evaluate, value_and_grad, strategy=strategy, chunk=chunk, is_spread=num_devices > 1, **shared
+        strategies.evaluate,
+        function,
+        strategy=strategy,
+        chunk=chunk,
+        is_spread=num_devices > 1,
+        branches=skips,
+        **shared,
     )
     if mesh is not None:
-        return on_mesh.spread(evaluate, draw, mesh, keys, views, data, workers)
-    rows = (views, *draw(keys, data, workers))
+        return on_mesh.spread(evaluate, draw, mesh, keys, views, data, workers, places)
+    rows = (views, *draw(keys, data, workers, places))
     if num_devices > 1:
         return strategies.pmap(evaluate, rows, num_devices)
     with _engine.attention.in_gradient(True) if platforms.is_gpu() else nullcontext():

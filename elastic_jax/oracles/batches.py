@@ -17,10 +17,17 @@ from elastic_jax._core import arguments, frozen_weights
 from elastic_jax._engine import packing
 from elastic_jax._engine.jax_internals import Tracer
 from elastic_jax.base import PyTree, Shards
+from elastic_jax.oracles import epochs
 
 
 def draw(
-    keys: Array, data: PyTree, workers: Array | None, *, batch_size: int | None, takes_key: bool
+    keys: Array,
+    data: PyTree,
+    workers: Array | None,
+    places: epochs.Places | None = None,
+    *,
+    batch_size: int | None,
+    takes_key: bool,
 ) -> tuple[PyTree, ...]:
     """Draw the arguments that a worker's function takes after the parameters.
 
@@ -30,6 +37,7 @@ def draw(
             size.
         workers: int32[k], the indices of the workers. None, or k = n, selects all
             workers in order.
+        places: where the workers are in their epochs. None draws with replacement.
         batch_size: the number of examples per mini-batch, or None for the worker's row.
         takes_key: whether the function takes a key.
 
@@ -46,9 +54,11 @@ def draw(
     key_pairs = jax.vmap(jax.random.split)(keys) if takes_key else None
     keys_batch = keys if key_pairs is None else key_pairs[:, 0]
     sizes = shards.sizes if workers is None else _take_rows(shards.sizes, workers)
-    indices = jax.vmap(lambda key, size: jax.random.randint(key, (batch_size,), 0, size, dtype=jnp.int32))(
-        keys_batch, sizes
-    )
+    if places is None:
+        draw_indices = jax.vmap(lambda key, size: jax.random.randint(key, (batch_size,), 0, size, dtype=jnp.int32))
+        indices = draw_indices(keys_batch, sizes)
+    else:
+        indices = epochs.indices(places, sizes, batch_size)
 
     if isinstance(shards, packing.Packed):
         offsets = shards.firsts

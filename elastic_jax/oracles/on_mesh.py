@@ -23,6 +23,7 @@ from elastic_jax._core import layouts
 from elastic_jax._engine import packing
 from elastic_jax.base import PyTree
 from elastic_jax.oracles import batches
+from elastic_jax.oracles.epochs import Places
 
 Evaluate: TypeAlias = Callable[[tuple[PyTree, ...]], tuple[Array, PyTree]]
 """A function from stacked arguments to losses [k] and gradients [k, ...].
@@ -33,12 +34,13 @@ The arguments are (views, batches) or (views, batches, keys), all [k, ...].
 
 def spread(
     evaluate: Evaluate,
-    draw: Callable[[Array, PyTree, Array | None], tuple[PyTree, ...]],
+    draw: Callable[[Array, PyTree, Array | None, Places | None], tuple[PyTree, ...]],
     mesh: Mesh,
     keys: Array,
     views: PyTree,
     data: PyTree,
     workers: Array,
+    places: Places | None,
 ) -> tuple[Array, PyTree]:
     """Draw the batches of k workers, and evaluate the workers on the mesh.
 
@@ -48,7 +50,7 @@ def spread(
     num_groups = layouts.num_groups(mesh)
     evaluate = partial(_evaluate_unconstrained, evaluate)
     if num_groups == 1 or k % num_groups:
-        rows = (views, *draw(keys, data, workers))
+        rows = (views, *draw(keys, data, workers, places))
         is_large = stacked.num_elements(views) >= k * layouts.SMALLEST_SPLIT  # else exchanging takes longer
         if layouts.devices_per_worker(mesh) > 1:
             with jax.sharding.use_abstract_mesh(mesh.abstract_mesh):  # a loss may constrain its activations
@@ -68,11 +70,12 @@ def spread(
         evaluate = partial(_evaluate_data_parallel, evaluate, mesh, (layouts.MODEL_AXIS,))
     if batches.count_workers(data) in (None, k) and not packing.has_packed_shards(data):
         # all workers are active: each group has the data of its own workers, and draws only from them
-        return map_over_groups(lambda keys, views, data: evaluate((views, *draw(keys, data, None))))(keys, views, data)
+        of_group = map_over_groups(lambda keys, views, data, places: evaluate((views, *draw(keys, data, None, places))))
+        return of_group(keys, views, data, places)
 
     # replicate these few numbers, because every leaf of the views needs them
     workers = lax.with_sharding_constraint(workers, NamedSharding(mesh, PartitionSpec()))
-    return map_over_groups(evaluate)((views, *draw(keys, data, workers)))
+    return map_over_groups(evaluate)((views, *draw(keys, data, workers, places)))
 
 
 def _evaluate_unconstrained(evaluate: Evaluate, rows: tuple[PyTree, ...]) -> tuple[Array, PyTree]:

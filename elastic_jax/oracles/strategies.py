@@ -150,13 +150,17 @@ def evaluate(
     strategy: str,
     chunk: int | None,
     is_spread: bool,
+    branches: bool = False,
     **shared: PyTree,
 ) -> Any:
     """Return `function(*row, **shared)` for every row: leaves [k, ...] -> leaves [k, ...].
 
-    See `resolve` for the other arguments.
+    With `branches`, the function skips some rows, which "auto" then does not `vmap`. See
+    `resolve` for the other arguments.
     """
     resolved = resolve(partial(function, **shared), rows, strategy=strategy, chunk=chunk, is_spread=is_spread)
+    if branches and strategy == "auto" and resolved.mapping == "vmap":
+        resolved = Resolved("map", False, None)
     # traced once for all workers, because JAX caches the trace of a jitted function
     function = jax.jit(_engine.stacked_layers.rewrite(function), inline=True)
 

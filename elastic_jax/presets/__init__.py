@@ -19,6 +19,7 @@ to rounding, from the same parameters and batches in float64. See docs/variants.
 from elastic_jax.presets._classic import (
     ad_psgd as ad_psgd,
     asgd as asgd,
+    d2 as d2,
     d_psgd as d_psgd,
     easgd as easgd,
     ef_sgd as ef_sgd,
@@ -33,6 +34,7 @@ from elastic_jax.presets._federated import (
     fedadam as fedadam,
     fedavg as fedavg,
     fedavgm as fedavgm,
+    fednova as fednova,
     fedopt as fedopt,
     fedprox as fedprox,
     fedyogi as fedyogi,

@@ -12,7 +12,7 @@ from typing import Any
 
 from elastic_jax import compressors
 from elastic_jax.algorithms.asynchronous import parameter_server_sgd, shared_memory_sgd
-from elastic_jax.algorithms.decentralized import asynchronous_gossip_sgd, gossip_sgd, push_sum_sgd
+from elastic_jax.algorithms.decentralized import asynchronous_gossip_sgd, exact_diffusion_sgd, gossip_sgd, push_sum_sgd
 from elastic_jax.algorithms.local import elastic_averaging_sgd, local_sgd
 from elastic_jax.algorithms.synchronous import data_parallel_sgd, synchronous_sgd
 from elastic_jax.base import Algorithm, Oracle
@@ -106,6 +106,18 @@ def sgp(oracle: Oracle, **more: Any) -> Algorithm:
     Equals: the authors' code at e682064, `PushSum` on that graph.
     """
     return push_sum_sgd.build(oracle, **more)
+
+
+@calls(exact_diffusion_sgd, sets=("is_lazy",))
+def d2(oracle: Oracle, **more: Any) -> Algorithm:
+    """D2: exact diffusion that mixes with W itself, and not with (I + W)/2.
+
+    The smallest eigenvalue of W must be above -1/3.
+
+    Source: Tang, Lian, Yan, Zhang, Liu, D²: Decentralized Training over Decentralized Data,
+    ICML 2018, arXiv 1803.07068 (second hand).
+    """
+    return exact_diffusion_sgd.build(oracle, is_lazy=False, **more)
 
 
 @calls(data_parallel_sgd, sets=("compressor", "error_feedback"))

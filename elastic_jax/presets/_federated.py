@@ -1,8 +1,8 @@
 """Presets for federated methods, with the conventions of Flower and FedJAX.
 
 Clients begin each round with a new optimiser state. `period` counts a client's local
-steps, not epochs, and `num_sampled` the clients per round. With the oracle of a problem,
-clients are weighted by their numbers of examples; `worker_weights=None` gives equal
+steps, or `local_epochs` its passes over its shard, and `num_sampled` the clients per round.
+With the oracle of a problem, clients are weighted by their numbers of examples; `worker_weights=None` gives equal
 weights. With an oracle of your own, pass these numbers as `worker_weights`. The servers
 have the same defaults as in `flwr.server.strategy`.
 """
@@ -17,7 +17,7 @@ import optax
 
 from elastic_jax import optimizers, oracles
 from elastic_jax._core import arguments
-from elastic_jax.algorithms.local import federated_averaging_sgd
+from elastic_jax.algorithms.local import federated_averaging_sgd, normalized_averaging_sgd
 from elastic_jax.base import Algorithm, Oracle, StepSize
 from elastic_jax.presets._preset import calls
 
@@ -57,6 +57,18 @@ def fedprox(oracle: Oracle, *, mu: float = 0.01, **more: Any) -> Algorithm:
         mu: the weight μ >= 0 of the proximal term, in gradient / parameter units.
     """
     return _build_federated(oracle, proximal=arguments.non_negative_real("mu", mu), **more)
+
+
+@calls(normalized_averaging_sgd, sets=_CLIENTS)
+def fednova(oracle: Oracle, **more: Any) -> Algorithm:
+    """FedNova: FedAvg in which each client's change is divided by its number of steps.
+
+    It differs from FedAvg only if clients take unequal numbers of steps, as with `local_epochs`.
+
+    Source: Wang et al., Tackling the Objective Inconsistency Problem in Heterogeneous Federated
+    Optimization, NeurIPS 2020, arXiv 2007.07481 (second hand).
+    """
+    return normalized_averaging_sgd.build(oracle, **_weighted_by_sizes(oracle, more))
 
 
 @calls(federated_averaging_sgd, sets=_CLIENTS)
@@ -177,9 +189,12 @@ def fedadagrad(oracle: Oracle, *, server_step_size: StepSize = 0.1, tau: float =
 
 
 def _build_federated(oracle: Oracle, **more: Any) -> Algorithm:
-    if len(set(sizes := oracles._shard_sizes_of(oracle))) > 1:
-        more.setdefault("worker_weights", list(sizes))
-    return federated_averaging_sgd.build(oracle, opt_states_at_joining="reset", **more)
+    return federated_averaging_sgd.build(oracle, opt_states_at_joining="reset", **_weighted_by_sizes(oracle, more))
+
+
+def _weighted_by_sizes(oracle: Oracle, given: dict[str, Any]) -> dict[str, Any]:
+    sizes = oracles._shard_sizes_of(oracle)
+    return {"worker_weights": list(sizes), **given} if len(set(sizes)) > 1 else given
 
 
 def _check_step_size(server_step_size: StepSize) -> StepSize:

@@ -43,6 +43,7 @@ def loss(
     std: np.ndarray,
     is_bfloat16: bool = False,
     weight_decay: float = 0.0,
+    **options: Any,
 ) -> Array:
     """Return the training loss, float[]: the mean cross-entropy + λ/2 ‖x‖².
 
@@ -51,7 +52,9 @@ def loss(
     inputs, targets = batch
     inputs = _normalize(inputs, mean, std, flax_modules.dtype(params))
     variables = {"params": params}
-    logits, _ = flax_modules.apply(module, variables, inputs, is_bfloat16=is_bfloat16, mutable=["batch_stats"])
+    logits, _ = flax_modules.apply(
+        module, variables, inputs, is_bfloat16=is_bfloat16, mutable=["batch_stats"], **options
+    )
     cross_entropy = jnp.mean(optax.softmax_cross_entropy_with_integer_labels(logits, targets))
     return cross_entropy + _l2_penalty(params, weight_decay) if weight_decay else cross_entropy
 
@@ -60,6 +63,13 @@ def augmented_loss(params: Params, batch: PyTree, key: Array, **bound: Any) -> A
     """Return the `loss` of randomly cropped and flipped images."""
     images, targets = batch
     return loss(params, (augmentation.crop_and_flip(key, images), targets), **bound)
+
+
+def loss_with_dropout(params: Params, batch: PyTree, key: Array, *, is_augmented: bool, **bound: Any) -> Array:
+    """Return the `loss` or the `augmented_loss`, with the module's dropout on."""
+    key_images, key_dropout = jax.random.split(key)
+    bound["rngs"] = {"dropout": key_dropout}
+    return augmented_loss(params, batch, key_images, **bound) if is_augmented else loss(params, batch, **bound)
 
 
 def penalised(variables: PyTree, batch: PyTree, *, weight_decay: float, **bound: Any) -> dict[str, Array]:
@@ -112,6 +122,7 @@ def from_module(
     batch_size: int | None = 32,
     num_calibration: int = 1024,
     split: str = "auto",
+    labels: Any = None,
     alpha: float | None = None,
     seed: int = 0,
     strategy: str = "auto",
@@ -121,6 +132,7 @@ def from_module(
     is_bfloat16: bool = False,
     weight_decay: float = 0.0,
     is_augmented: bool = False,
+    is_standardized: bool = True,
 ) -> base.Problem:
     """Build a classification problem from a flax module.
 
@@ -132,6 +144,8 @@ def from_module(
         module: a flax module with parameters that maps inputs float[b, ...] to logits
             [b, num_classes]. For batch normalisation, it must use `normalization.Norm`.
             A flax `BatchNorm` that uses running averages during training is an error.
+            `nn.Dropout` is on while workers train, and off at evaluation. An argument
+            `train`, `training`, `is_training` or `deterministic` of the module is set to match.
         num_workers: the number of workers, n >= 1.
         dataset: a data set from `data` with integer targets. Defaults to the embedded
             digits.
@@ -143,6 +157,8 @@ def from_module(
             effect without batch normalisation.
         split: how the examples are split over the workers, see `data.partition`.
             "auto" is "by_worker" if the data set has owners, and otherwise "iid".
+        labels: int[m], by which the training examples are split instead of by their classes.
+            For a split of your own, give each example's worker, and `split="by_worker"`.
         alpha: the concentration of the Dirichlet split, > 0.
         seed: the random seed of the split and of the choice of calibration examples.
         strategy: how the oracle evaluates the workers, see `oracles.from_loss`.
@@ -160,6 +176,8 @@ def from_module(
             augmented, once. The objective remains a mean over the original images. Use
             this for photographs, but not for digits, whose mirror images have another
             meaning.
+        is_standardized: whether each channel is given mean 0 and variance 1. Otherwise images
+            in uint8 are divided by 255, and other inputs stay as they are.
     """
     dataset = check(dataset)
     arguments.instance("module", module, nn.Module, "a flax.linen module that maps inputs [b, ...] to logits")
@@ -169,7 +187,14 @@ def from_module(
     inputs = dataset.train_inputs
     if arguments.flag("is_augmented", is_augmented) and inputs.ndim != 4:
         raise ValueError(f"is_augmented = True needs images [m, height, width, c]; inputs have shape {inputs.shape}")
-    mean, std = channel_moments(inputs)
+    if labels is not None and split in ("iid", "in_order"):
+        raise ValueError(f"labels are given, but split = {split!r} ignores them; if they are workers, pass 'by_worker'")
+    if arguments.flag("is_standardized", is_standardized):
+        mean, std = channel_moments(inputs)
+    else:
+        mean, std = (
+            np.full(inputs.shape[-1], value, np.float32) for value in (0, 255 if inputs.dtype == np.uint8 else 1)
+        )
     bound: dict[str, Any] = {"module": module, "mean": mean, "std": std}
     input_spec = jax.ShapeDtypeStruct((1, *inputs.shape[1:]), jnp.float32)
     if not descriptions.is_ours(type(module)):  # an equal module may have read other global variables
@@ -191,10 +216,16 @@ def from_module(
     has_decay = arguments.non_negative_real("weight_decay", weight_decay) > 0
     decay: dict[str, Any] = {"weight_decay": weight_decay} if has_decay else {}
 
+    has_dropout = normalization.has_dropout(module, input_spec)
+    of_batch: Any = augmented_loss if is_augmented else loss
+    if has_dropout:
+        of_batch = partial(loss_with_dropout, is_augmented=is_augmented)
+
     return supervised.build(
         init=partial(flax_modules.init, module=module, inputs=(input_spec,)),
-        loss=partial(augmented_loss if is_augmented else loss, **bound, **precision, **decay),
-        takes_key=is_augmented,
+        loss=partial(of_batch, **bound, **precision, **decay),
+        takes_key=is_augmented or has_dropout,
+        labels=labels,
         measure=partial(penalised, **bound, **decay) if decay else partial(measure, **bound),
         test_measure=partial(measure, **bound) if decay else None,
         prepare=partial(prepare, **bound),

@@ -19,6 +19,7 @@ from elastic_jax._core import arrays, limits, pytrees
 from elastic_jax._core.tracing import or_usual_keys
 from elastic_jax._engine.jax_internals import Tracer
 from elastic_jax.base import Params, PyTree
+from elastic_jax.problems import _dropout
 
 
 @or_usual_keys
@@ -34,9 +35,13 @@ def init(key: Array, *, module: nn.Module, inputs: tuple[jax.ShapeDtypeStruct, .
 
 @partial(jax.jit, static_argnames=("module", "inputs"))
 def _init(key: Array, *, module: nn.Module, inputs: tuple[jax.ShapeDtypeStruct, ...]) -> Params:
-    with jax.numpy_dtype_promotion("standard"):  # as in `apply`
-        variables = module.init(key, *pytrees.zeros(inputs))
-    return variables["params"]
+    return collections(key, module, inputs)["params"]
+
+
+def collections(key: Array, module: nn.Module, inputs: tuple[jax.ShapeDtypeStruct, ...]) -> PyTree:
+    """Return all initial collections of `module`."""
+    with jax.numpy_dtype_promotion("standard"), _dropout.mode(module, is_training=False, is_random=False) as keywords:
+        return module.init(key, *pytrees.zeros(inputs), **keywords)
 
 
 def apply(module: nn.Module, variables: PyTree, *inputs: Array, is_bfloat16: bool = False, **options: Any) -> Any:
@@ -44,9 +49,11 @@ def apply(module: nn.Module, variables: PyTree, *inputs: Array, is_bfloat16: boo
 
     Mixed dtypes must be allowed because flax promotes float32 and float64. With
     `is_bfloat16`, the layers compute in bfloat16, but the results have the dtype of the
-    parameters.
+    parameters. A call with `mutable` is one of training, and dropout is on if it has `rngs`.
     """
-    with jax.numpy_dtype_promotion("standard"):
+    mode = _dropout.mode(module, is_training="mutable" in options, is_random="rngs" in options)
+    with jax.numpy_dtype_promotion("standard"), mode as keywords:
+        options |= keywords
         if not is_bfloat16:
             return module.apply(variables, *inputs, **options)
         outputs = module.apply(_cast(variables, jnp.bfloat16), *_cast(inputs, jnp.bfloat16), **options)

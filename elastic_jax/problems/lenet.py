@@ -7,8 +7,10 @@ Source: LeCun, Bottou, Bengio, Haffner, Gradient-Based Learning Applied to Docum
 Recognition, 1998 (recalled); the sizes are those of NIID-Bench, Li, Diao, Chen, He,
 arXiv 2102.02079 (second hand).
 
-Departures: the initial values are flax's, not PyTorch's. Images with fewer than 16
-pixels on a side, such as the embedded digits, are padded with zeros to that size.
+The initial values are drawn as in PyTorch.
+
+Departures: images with fewer than 16 pixels on a side, such as the embedded digits, are
+padded with zeros to that size.
 """
 
 from __future__ import annotations
@@ -22,6 +24,7 @@ from elastic_jax import base, data
 from elastic_jax._core import descriptions
 from elastic_jax.data import splits
 from elastic_jax.problems import classification
+from elastic_jax.problems._initializers import as_in_pytorch
 
 CHANNELS = (6, 16)
 WIDTHS = (120, 84)
@@ -40,12 +43,12 @@ class LeNet(nn.Module):
         missing = [max(0, SMALLEST_SIDE - side) for side in inputs.shape[1:3]]
         hidden = jnp.pad(inputs, [(0, 0), *((gap // 2, gap - gap // 2) for gap in missing), (0, 0)])
         for channels in CHANNELS:
-            hidden = nn.relu(nn.Conv(channels, (5, 5), padding="VALID")(hidden))
+            hidden = nn.relu(nn.Conv(channels, (5, 5), padding="VALID", **as_in_pytorch(25 * hidden.shape[-1]))(hidden))
             hidden = nn.max_pool(hidden, (2, 2), (2, 2))
         hidden = hidden.reshape(hidden.shape[0], -1)
         for width in WIDTHS:
-            hidden = nn.relu(nn.Dense(width)(hidden))
-        return nn.Dense(self.num_classes)(hidden)
+            hidden = nn.relu(nn.Dense(width, **as_in_pytorch(hidden.shape[-1]))(hidden))
+        return nn.Dense(self.num_classes, **as_in_pytorch(hidden.shape[-1]))(hidden)
 
 
 @splits.by_owners
@@ -65,6 +68,7 @@ def build(
     is_bfloat16: bool = False,
     weight_decay: float = 0.0,
     is_augmented: bool = False,
+    is_standardized: bool = True,
 ) -> base.Problem:
     """Build LeNet with the cross-entropy loss.
 
@@ -89,6 +93,8 @@ def build(
             `classification.from_module`.
         is_augmented: whether workers train on random crops and flips of their images,
             see `classification.from_module`.
+        is_standardized: whether the inputs are standardised, see `classification.from_module`.
+            NIID-Bench does not.
 
     Raises:
         TypeError, ValueError: if an argument is invalid. The message names the

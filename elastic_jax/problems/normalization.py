@@ -24,7 +24,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from functools import lru_cache
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -113,14 +113,15 @@ def of_batch(update: Callable[[PyTree], PyTree], statistics: PyTree) -> PyTree:
 def check(module: nn.Module, inputs: jax.ShapeDtypeStruct) -> None:
     """Raise a `ValueError` unless every `BatchNorm` trains with mini-batch statistics.
 
-    A module that needs random numbers is also refused. The module is traced, but not
-    run.
+    A module that needs other random numbers than those of `nn.Dropout` is also refused. The
+    module is traced, but not run.
     """
     try:
-        _, wrong_settings = _inspect_batch_norms(module, inputs)
+        wrong_settings = _inspect(module, inputs).wrong_settings
     except errors.InvalidRngError as error:
         raise ValueError(
-            f"module draws random numbers, as dropout does; use supervised.build for it. {_engine.forward_pass.DROPOUT}"
+            f"module draws random numbers outside of nn.Dropout; use supervised.build for it. "
+            f"{_engine.forward_pass.DROPOUT}"
         ) from error
     if wrong_settings:
         raise ValueError(
@@ -132,14 +133,22 @@ def check(module: nn.Module, inputs: jax.ShapeDtypeStruct) -> None:
 
 def has_batch_statistics(module: nn.Module, inputs: jax.ShapeDtypeStruct) -> bool:
     """Return True if any layer of `module` normalises over the batch."""
-    return _inspect_batch_norms(module, inputs)[0]
+    return _inspect(module, inputs).has_batch_statistics
 
 
-def _inspect_batch_norms(module: nn.Module, inputs: jax.ShapeDtypeStruct) -> tuple[bool, list[str]]:
-    """Return whether `module` has batch statistics, and any wrong training settings.
+def has_dropout(module: nn.Module, inputs: jax.ShapeDtypeStruct) -> bool:
+    """Return True if `module` needs a key while it trains."""
+    return _inspect(module, inputs).has_dropout
 
-    The settings belong to the `BatchNorm` layers of the module.
-    """
+
+class _Layers(NamedTuple):
+    has_batch_statistics: bool
+    wrong_settings: list[str]
+    """Those of the `BatchNorm` layers in training."""
+    has_dropout: bool
+
+
+def _inspect(module: nn.Module, inputs: jax.ShapeDtypeStruct) -> _Layers:
     try:
         hash(module)
     except TypeError:  # a module with arrays among its attributes is not hashable
@@ -148,28 +157,32 @@ def _inspect_batch_norms(module: nn.Module, inputs: jax.ShapeDtypeStruct) -> tup
 
 
 @or_usual_keys
-def _trace(module: nn.Module, inputs: jax.ShapeDtypeStruct) -> tuple[bool, list[str]]:
+def _trace(module: nn.Module, inputs: jax.ShapeDtypeStruct) -> _Layers:
     wrong_settings = []
+    dropouts = []
 
-    def record_wrong_settings(function: Any, args: Any, keywords: Any, context: Any) -> Any:
+    def note_layer(function: Any, args: Any, keywords: Any, context: Any) -> Any:
         layer = context.module
         if isinstance(layer, nn.BatchNorm) and context.method_name == "__call__":
             override = args[1] if len(args) > 1 else keywords.get("use_running_average")
             is_running = layer.use_running_average if override is None else override
             if is_running or layer.momentum != 0:
                 wrong_settings.append(f"use_running_average={is_running}, momentum={layer.momentum}")
+        if isinstance(layer, nn.Dropout) and context.method_name == "__call__":
+            override = args[1] if len(args) > 1 else keywords.get("deterministic")
+            dropouts.append(layer.rate > 0 and not (layer.deterministic or override))
         return function(*args, **keywords)
 
     def train(key: Array) -> Any:
-        variables = module.init(key, pytrees.zeros(inputs))
+        variables = flax_modules.collections(key, module, (inputs,))
         wrong_settings.clear()  # ignore calls during initialisation
         flax_modules.apply(module, variables, pytrees.zeros(inputs), mutable=["batch_stats"])
         return variables
 
-    with nn.intercept_methods(record_wrong_settings):
+    with nn.intercept_methods(note_layer):
         # the kind of key that `flax_modules.init` uses, so that it need not trace the initialisers again
         variables = jax.eval_shape(train, keys.unrolled(jax.random.key(0), for_init=True))
-    return "batch_stats" in variables, wrong_settings
+    return _Layers("batch_stats" in variables, wrong_settings, any(dropouts))
 
 
 _trace_once = lru_cache(maxsize=32)(_trace)

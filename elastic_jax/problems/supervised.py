@@ -77,12 +77,24 @@ def evaluate(
     prepare: Callable[[Params, PyTree], Any] | None = None,
     calibration: PyTree = (),
     block_size: int = BLOCK_SIZE,
+    owners: Array | None = None,
+    num_owners: int = 0,
 ) -> dict[str, Array]:
     """Return the mean of each measured value over the held-out `examples` [m, ...].
 
-    The result is {"test_" + name: float[]}.
+    The result is {"test_" + name: float[]}. With the examples' `owners` int32[m], it has a
+    mean for each, float[num_owners], which is NaN for an owner without examples.
     """
-    return _evaluate(params, examples, calibration, measure=measure, prepare=prepare, block_size=block_size)
+    return _evaluate(
+        params,
+        examples,
+        calibration,
+        measure=measure,
+        prepare=prepare,
+        block_size=block_size,
+        owners=owners,
+        num_owners=num_owners,
+    )
 
 
 def compile_evaluation(problem: base.Problem, params: Params) -> None:
@@ -242,6 +254,7 @@ def build(
 
     if (dataset is None) == (examples is None):
         raise ValueError("exactly one of dataset and examples must be given")
+    test_owners = None
     if dataset is not None:
         if arrays.is_source(dataset) and not isinstance(dataset, data.Dataset):
             raise TypeError(
@@ -252,6 +265,7 @@ def build(
         examples = (dataset.train_inputs, dataset.train_targets)
         if test_examples is None and len(dataset.test_inputs):
             test_examples = (dataset.test_inputs, dataset.test_targets)
+            test_owners = splits.owners_of_test_examples(dataset) if labels is None and split == "by_worker" else None
         labels = splits.labels_of(dataset, split) if labels is None else labels
 
     for name, function, hint in (
@@ -318,6 +332,7 @@ def build(
     batch = jax.tree.map(lambda leaf: jax.ShapeDtypeStruct((size, *leaf.shape[2:]), leaf.dtype), rows)
     oracle.keywords["value_and_grad"].batch = batch
     oracle.keywords["value_and_grad"].shard_sizes = tuple(shards.sizes.tolist())
+    oracle.keywords["value_and_grad"].test_owners = test_owners
     if weights is not None:
         oracle.keywords["value_and_grad"].keywords["frozen"] = weights
 
@@ -441,7 +456,7 @@ def _objective(
     return _passes.mean_loss(losses, shards, worker_weights)
 
 
-@partial(jax.jit, static_argnames=("measure", "prepare", "block_size", "is_spread"))
+@partial(jax.jit, static_argnames=("measure", "prepare", "block_size", "is_spread", "num_owners"))
 def _evaluate(
     params: Params,
     examples: PyTree,
@@ -452,6 +467,8 @@ def _evaluate(
     block_size: int,
     frozen: frozen_weights.Frozen | None = None,
     is_spread: bool = False,
+    owners: Array | None = None,
+    num_owners: int = 0,
 ) -> dict[str, Array]:
     """Return `evaluate`. With `is_spread`, each device of a mesh measures its own share."""
     prepared = _passes.prepared(params, calibration, frozen, prepare=prepare)
@@ -462,10 +479,21 @@ def _evaluate(
         values = _passes.spread(measure_rows, examples, mesh)
     else:
         values = measure_rows(pytrees.batch_of_one(examples))
+    if owners is not None:
+        return {f"test_{name}": _mean_by_owner(value, owners, num_owners) for name, value in values.items()}
     return {
         f"test_{name}": _passes.mean_of_weighted(value) if isinstance(value, Weighted) else jnp.mean(value)
         for name, value in values.items()
     }
+
+
+def _mean_by_owner(values: Array | Weighted, owners: Array, num_owners: int) -> Array:
+    """Return the mean of the values [1, m] of each owner's examples, float[num_owners]."""
+    numbers, weights = values if isinstance(values, Weighted) else (values, jnp.ones_like(values))
+    weights = weights.astype(numbers.dtype)
+    sums = (jnp.where(weights == 0, 0, weights * numbers), weights)
+    totals, counts = (jax.ops.segment_sum(each.ravel(), owners, num_owners) for each in sums)
+    return totals / counts
 
 
 def _losses_alone(params: Params, batch: PyTree, *, loss: Callable[..., Any], **frozen: PyTree) -> dict[str, Any]:

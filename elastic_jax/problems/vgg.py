@@ -12,11 +12,15 @@ Departures: there is one dense layer instead of three, so VGG-16 has 14 layers w
 weights. Normalisation replaces the biases, and the default is group normalisation, see
 `normalization`. There is no dropout. Pooling rounds odd sides up, so images can have
 any size.
+
+`vgg.build(depth=11, norm="none", head=(512, 512), dropout=0.5)` is the network of RelaySGD,
+arXiv 2110.04175 (second hand). Its layers and initial values are recalled.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Any
 
 import jax
 from flax import linen as nn
@@ -26,6 +30,7 @@ from elastic_jax import base, data
 from elastic_jax._core import arguments, descriptions
 from elastic_jax.data import splits
 from elastic_jax.problems import classification, normalization
+from elastic_jax.problems._initializers import as_in_pytorch
 
 CHANNELS = (64, 128, 256, 512, 512)
 STAGES = {11: (1, 1, 2, 2, 2), 13: (2, 2, 2, 2, 2), 16: (2, 2, 3, 3, 3), 19: (2, 2, 4, 4, 4)}
@@ -44,13 +49,35 @@ class VGG(nn.Module):
     @nn.compact
     def __call__(self, inputs: Array) -> Array:
         """Apply the layers."""
-        hidden = inputs
-        for channels, num_layers in zip(self.channels, STAGES[self.depth], strict=False):
-            for _ in range(num_layers):
-                hidden = nn.Conv(channels, (3, 3), use_bias=self.norm == "none")(hidden)
-                hidden = nn.relu(normalization.Norm(self.norm)(hidden))
-            hidden = nn.max_pool(hidden, (2, 2), (2, 2), "SAME")
-        return nn.Dense(self.num_classes)(hidden.reshape(hidden.shape[0], -1))
+        hidden = _features(self, inputs)
+        return nn.Dense(self.num_classes)(hidden)
+
+
+class WithHead(VGG):
+    """A VGG network with hidden dense layers, each after a dropout."""
+
+    head: tuple[int, ...] = ()
+    dropout: float = 0.0
+
+    @nn.compact
+    def __call__(self, inputs: Array) -> Array:
+        """Apply the layers."""
+        # He's initial values, without which so deep a network hardly learns if it has no normalisation
+        hidden = _features(self, inputs, kernel_init=nn.initializers.variance_scaling(2.0, "fan_out", "normal"))
+        for width in self.head:
+            hidden = nn.Dropout(self.dropout, deterministic=False)(hidden)
+            hidden = nn.relu(nn.Dense(width, **as_in_pytorch(hidden.shape[-1]))(hidden))
+        return nn.Dense(self.num_classes, **as_in_pytorch(hidden.shape[-1]))(hidden)
+
+
+def _features(network: VGG, hidden: Array, **options: Any) -> Array:
+    """Apply the stages of convolutions, and flatten the result."""
+    for channels, num_layers in zip(network.channels, STAGES[network.depth], strict=False):
+        for _ in range(num_layers):
+            hidden = nn.Conv(channels, (3, 3), use_bias=network.norm == "none", **options)(hidden)
+            hidden = nn.relu(normalization.Norm(network.norm)(hidden))
+        hidden = nn.max_pool(hidden, (2, 2), (2, 2), "SAME")
+    return hidden.reshape(hidden.shape[0], -1)
 
 
 @splits.by_owners
@@ -70,6 +97,8 @@ def build(
     depth: int = 16,
     channels: Sequence[int] = CHANNELS,
     norm: str = "group",
+    head: Sequence[int] = (),
+    dropout: float = 0.0,
     num_calibration: int = 1024,
     is_bfloat16: bool = False,
     weight_decay: float = 0.0,
@@ -97,6 +126,9 @@ def build(
         channels: the number of channels in each of the five stages, each >= 1. If you
             pass fewer numbers, the last stages are left out.
         norm: the normalisation: "group", "batch" or "none", see `normalization`.
+        head: the units of hidden dense layers, each >= 1. With any, the convolutions start with
+            He's initial values, and the dense layers with PyTorch's.
+        dropout: the rate of dropout before each of these layers, in [0, 1).
         num_calibration: the number of training examples that give the batch statistics
             at evaluation, >= 1, see `classification.from_module`. Has no effect without
             batch normalisation.
@@ -127,4 +159,8 @@ def build(
     kernels = arguments.integers("channels", channels, low=1)
     if len(kernels) > len(CHANNELS):
         raise ValueError(f"channels = {kernels} has {len(kernels)} numbers; it must have at most 5, one for each stage")
-    return classification.from_network(VGG(depth, kernels, dataset.num_classes, norm), locals())
+    widths, rate = arguments.integers("head", head, low=1), arguments.decay_factor("dropout", dropout)
+    if rate and not widths:
+        raise ValueError(f"dropout = {rate} comes before hidden dense layers; give some, as in head=(512, 512)")
+    shape = depth, kernels, dataset.num_classes, norm
+    return classification.from_network(WithHead(*shape, widths, rate) if widths else VGG(*shape), locals())

@@ -162,7 +162,7 @@ def run(
         config_defaults: the values to assume for keys of `config` that an older record
             does not have.
         progress: whether to show a progress bar. The bar appears only in a terminal,
-            and only if the run takes longer than a moment.
+            and only if the run takes longer than a moment. A log gets a line each minute.
         watch: a callback `watch(num_steps, seen)` that is called after every chunk.
             `num_steps` is the number of steps taken. `seen` holds the measurements of
             the chunk as {metric: (steps, values)}, like `Result.history`; for a

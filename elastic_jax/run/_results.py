@@ -17,7 +17,7 @@ import numpy as np
 from elastic_jax import bands, optimizers, stacked
 from elastic_jax._core import arguments, descriptions
 from elastic_jax._io import texts
-from elastic_jax._methods import stored
+from elastic_jax._methods import stored, timetables
 from elastic_jax._migrations import records
 from elastic_jax.base import Params, PyTree
 from elastic_jax.run._storage import measurements, run_folder
@@ -408,11 +408,15 @@ class StoredRun(NamedTuple):
         the total grows at its mean rate so far.
 
         Args:
-            total: "total_gradients", "total_bits", "total_seconds", "total_examples" or
-                "total_epochs". The last two are derived from the gradients.
+            total: "total_gradients", "total_bits", "total_seconds", "total_examples",
+                "total_epochs" or "total_rounds". Examples and epochs are derived from the
+                gradients, and rounds from the method's period.
             steps: int64[m], the steps at which to read the total.
         """
         name = self.name_of(total)
+        if name is None and total == "total_rounds":
+            rounds = timetables.rounds_in(steps, self.config.get("arguments", {}))
+            return None if rounds is None else rounds[None]
         if name is None:
             factor = self.config.get("per_gradient", {}).get(total)
             gradients = factor and self.along("total_gradients", steps)

@@ -91,6 +91,7 @@ def tune(
     seed_strategy: str = "auto",
     measure_every: int | None = None,
     measure: Sequence[str] = (),
+    measure_last_epochs: int | None = None,
     mesh: Mesh | None = None,
     checkpoint_every: int | None = None,
     on_change: str = "raise",
@@ -126,6 +127,8 @@ def tune(
         measure_every: the steps between two measurements; the objective is part of
             every tenth. None is 10, and measures a costly objective less often.
         measure: further metrics of the final runs, named as in `train --measure`.
+        measure_last_epochs: the number of epochs at the end of these runs after which the metrics
+            in `measure` that need a pass over the data are measured. Default: all along.
         mesh: the devices, as in `run.run`.
         checkpoint_every: as in `run.run`.
         on_change: as in `run.run`.
@@ -154,6 +157,7 @@ def tune(
     if widen and not any(_sweeps.can_widen(method.over) for method in methods.values()):
         raise ValueError("widen = True needs a name with two or more real numbers in `over`, e.g. [0.01, 0.1]")
     _usual.requested_metrics(measure, problem, 1, 1)  # refuses unknown names before the tuning
+    _usual.check_last_epochs(measure_last_epochs, measure)
 
     tuner = _Tuner(
         problem=problem,
@@ -164,6 +168,7 @@ def tune(
         final_seeds=None if final_seeds is None else arguments.positive_integer("final_seeds", final_seeds),
         own_starts=arguments.flag("own_starts", own_starts),
         measure=tuple(measure),
+        last_epochs=measure_last_epochs,
         options={
             "seed_strategy": seed_strategy,
             "mesh": mesh,
@@ -227,6 +232,7 @@ class _Tuner:
     final_seeds: int | None
     own_starts: bool
     measure: tuple[str, ...]
+    last_epochs: int | None
     options: Mapping[str, Any]
     """Arguments of every run."""
     checkpoint_every: int | None
@@ -370,8 +376,9 @@ class _Tuner:
         point = {name: _sweeps.value_of(part.method.over[name], label) for name, label in labels.items()}
         algorithm = part.builder(problem, params, counts_updates=not is_dry)(**point)
         rarely = _intervals.choose_for_objective(interval, part.num_steps, algorithm, params, problem, folder)
+        window = _usual.last_epochs(self.last_epochs, measure, algorithm, params, problem, part.num_steps)
         measured = _usual.metrics_of_run(
-            algorithm, params, problem, interval, rarely, part.method.times, measure, folder
+            algorithm, params, problem, interval, rarely, part.method.times, measure, folder, window
         )
         with platforms.tracing_for_mesh(self.options["mesh"]):
             return _launch.launch(

@@ -12,7 +12,7 @@ import numpy as np
 import optax
 from jax import Array, lax
 
-from elastic_jax import base
+from elastic_jax import base, devices, oracles
 from elastic_jax._core import arguments, opt_states
 from elastic_jax._core.opt_states import OfUpdates
 from elastic_jax._engine.xla import jit_fast_compile
@@ -68,11 +68,26 @@ def num_updates(
     return int(np.max(bound["local_steps"])) if bound.get("restarts_schedules") else num_steps
 
 
+def steps_per_epoch(algorithm: Algorithm, params: Params, problem: base.Problem) -> float:
+    """Return the number of steps in which all workers together use as many examples as the problem has."""
+    sizes, batch_size = getattr(problem.data, "sizes", None), oracles.batch_size(problem.oracle)
+    if sizes is None or batch_size is None:
+        raise ValueError("epochs are known only for a problem with examples and a batch_size; count steps instead")
+    bound = base.hyper_parameters(algorithm)
+    num_slots = base.num_active(algorithm, params, problem.data)
+    if bound.get("local_epochs"):  # its epochs end with a filled batch
+        return float(bound["period"] * algorithm.num_workers / (num_slots * bound["local_epochs"]))
+    is_waiting = isinstance(bound.get("local_steps"), tuple) and "period" in bound
+    gradients = num_slots * (np.mean(bound["local_steps"]) / bound["period"] if is_waiting else 1)
+    return float(np.sum(devices.gather(sizes)) / (batch_size * gradients))
+
+
 def with_num_updates(
     build: Callable[..., Algorithm], params: Params, problem: base.Problem, num_steps: int | None
 ) -> Callable[..., Algorithm]:
     """Return a `build` that gives each `OfUpdates` its count; a placeholder if `num_steps` is None."""
     counts: dict[str, int] = {}  # a sweep builds again while it is traced, when nothing can be counted
+    epochs: dict[str, float] = {}
 
     def with_placeholders(**bound: Any) -> Algorithm:
         return build(**{name: value.at() if isinstance(value, OfUpdates) else value for name, value in bound.items()})
@@ -86,7 +101,12 @@ def with_num_updates(
                 partial(with_placeholders, **others), params, problem.data, num_steps=num_steps, name=optimizer_name
             )
         accumulated = 1 if name == "step_size" else opt_states.num_accumulated(bound[name].at(), params)
-        return bound[name].at(max(1, counts[key] // accumulated))
+        count = max(1, counts[key] // accumulated)
+        if not bound[name].takes_epoch:
+            return bound[name].at(count)
+        if key not in epochs:
+            epochs[key] = steps_per_epoch(with_placeholders(**others), params, problem)
+        return bound[name].at(count, max(1, int(epochs[key] * count / num_steps + 1e-9)))
 
     if num_steps is None:
         return with_placeholders

@@ -5,7 +5,7 @@ import warnings
 from collections.abc import Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import numpy as np
@@ -23,6 +23,7 @@ from elastic_jax.run._doubts import DISTANCE_BETWEEN
 from elastic_jax.run._intervals import Interval
 from elastic_jax.run._results import Result, add_final, models_by_seed
 from elastic_jax.run._storage import run_folder
+from elastic_jax.run._updates import steps_per_epoch
 
 
 def params_and_key(problem: Problem, seed: int, *, is_dry: bool = False) -> tuple[Params, Array]:
@@ -38,6 +39,34 @@ def _split(key: Array) -> tuple[Array, ...]:
     return tuple(jax.random.split(key))
 
 
+class Window(NamedTuple):
+    """The last part of a run, in which costly metrics are measured."""
+
+    first: int
+    every: int
+
+
+def check_last_epochs(number: int | None, more: Sequence[str]) -> None:
+    """Refuse a number of last epochs that is out of range, or that applies to none of the metrics."""
+    if (
+        number is not None
+        and arguments.positive_integer("measure_last_epochs", number)
+        and not {*more} & {*OF_OBJECTIVE}
+    ):
+        raise ValueError(f"measure_last_epochs = {number} needs a metric to measure, one of {', '.join(OF_OBJECTIVE)}")
+
+
+def last_epochs(
+    number: int | None, more: Sequence[str], algorithm: Algorithm, params: Params, problem: Problem, num_steps: int
+) -> Window | None:
+    """Return the window with a measurement at the end of each of the last `number` epochs; None for None."""
+    if number is None:
+        return None
+    check_last_epochs(number, more)
+    every = max(1, int(steps_per_epoch(algorithm, params, problem)))
+    return Window(max(0, num_steps - number * every + 1), every)
+
+
 def metrics_of_run(
     algorithm: Algorithm,
     params: Params,
@@ -47,10 +76,12 @@ def metrics_of_run(
     times: Mapping[str, Any],
     more: Sequence[str],
     run_dir: Path,
+    window: Window | None = None,
 ) -> dict[str, Metric]:
     """Return the metrics of a single run, with `more` by name.
 
-    The objectives are measured every `rarely` steps; with None they are left out.
+    The objectives are measured every `rarely` steps; with None they are left out. Those of
+    `more` that need a pass over the data are measured only in the `window`, if there is one.
     """
     every = interval.every
     stored = (run_folder.read_run_record(run_dir) or {}).get("metrics", {})
@@ -58,6 +89,9 @@ def metrics_of_run(
     begun_with = [stored[name].get("every") for name in OF_OBJECTIVE if name in stored]
     of_passes = next(filter(None, begun_with), every if interval.is_chosen else interval.of_objective)
     measured = default_metrics(problem, every, times, rarely) | requested_metrics(more, problem, every, of_passes)
+    if window is not None:
+        late = requested_metrics([name for name in more if name in OF_OBJECTIVE], problem, every, window.every)
+        measured |= {name: metrics.starting_at(window.first, metric) for name, metric in late.items()}
     measured |= off_period_distance_metric(algorithm, params, every)
     if rarely is None:
         del measured["objective"]
@@ -116,7 +150,12 @@ OF_GRADIENTS = (
 )
 
 
-OF_OBJECTIVE = ("grad_norm_sq", "curvature", "test_accuracy")
+ACCURACIES = {
+    f"{summary}_{name}": partial(getattr(metrics, name), summary=summary)
+    for name in ("worker_accuracy", "client_accuracy")
+    for summary in ("mean", "worst")
+}
+OF_OBJECTIVE = ("grad_norm_sq", "curvature", "test_accuracy", *ACCURACIES)
 """The names of metrics that need a pass over the data.
 
 Unless an interval is chosen, these metrics are part of every tenth measurement.
@@ -134,7 +173,7 @@ def requested_metrics(names: Sequence[str], problem: Problem, every: int, of_pas
     return {
         name: getattr(metrics, name)(every, **options.get(name, {}))
         if name in OF_GRADIENTS
-        else getattr(metrics, name)(problem, of_passes)
+        else (ACCURACIES.get(name) or getattr(metrics, name))(problem, of_passes)
         for name in names
     }
 

@@ -197,6 +197,8 @@ def _limit_checks(variant: Variant) -> Iterator[Check]:
         in_a_row=int(np.max(variant.steps_in_a_row)),
         is_of_present=variant.has("membership"),
     )
+    if variant.row_weights is not None:
+        weights = partial(steps.has_shares, row_weights=variant.row_weights, field=str(variant.roles["active"]))
     yield Check("weights", "at most 1/n for each that arrives in parallel steps, 1 in single ones", weights)
 
     max_delay = None
@@ -272,7 +274,9 @@ def _declared_checks(variant: Variant, *kinds: str) -> Iterator[Check]:
 def _check_of(variant: Variant, invariant: Invariant) -> Check | None:
     argument = partial(variant.invariants.argument, invariant)
     if invariant.kind == "same_mean":
-        return _skip_if(variant.not_sgd, "CM:I1", invariant.text, steps.has_balance)
+        return _skip_if(
+            variant.not_sgd, "CM:I1", invariant.text, partial(steps.has_balance, weights=argument("weights"))
+        )
     if invariant.kind == "mean_of_tables":
         return Check("FS:I1", "mean of the tables", steps.has_mean_of_tables)
     if invariant.kind == "negative_grads":

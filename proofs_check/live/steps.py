@@ -97,6 +97,14 @@ def has_weights(
     return rounding.holds(has_equal_weights & has_same_worker & jnp.all(is_worker & is_right))
 
 
+def has_shares(step: Step, *, row_weights: tuple[float, ...], field: str) -> StepComparison:
+    """Check that each used slot has the worker that `field` names, and that worker's share of the declared weights."""
+    info, workers = step.info, getattr(stored.unwrap_sweep_state(step.moment.state), field)
+    shares = jnp.asarray(row_weights, info.weights.dtype)[workers]
+    is_right = (info.workers == workers) & (jnp.abs(info.weights - shares / jnp.sum(shares)) < NEAR)
+    return rounding.holds(jnp.all(jnp.where(info.workers == -1, info.weights == 0, is_right)))
+
+
 def has_ages(step: Step, *, max_delay: int | None) -> StepComparison:
     """Check EC:P8 for ages: 0 <= staleness <= min(t, `max_delay`), in steps.
 
@@ -184,7 +192,7 @@ def has_learnt(step: Step) -> StepComparison:
     return rounding.close(rounding.relative_to(step, step.state.duals, step.new_state.duals), error)
 
 
-def has_balance(step: Step) -> StepComparison:
+def has_balance(step: Step, *, weights: Sequence[float] | None = None) -> StepComparison:
     """Check CM:I1: the workers' corrections cancel.
 
     The mean of the field `rows` [n, ...] must be 0. If there is a field `other`, the
@@ -195,7 +203,8 @@ def has_balance(step: Step) -> StepComparison:
     """
 
     def compare() -> StepComparison:
-        difference = stacked.worker_mean(step.new_state.rows)
+        rows = step.new_state.rows
+        difference = stacked.worker_mean(rows) if weights is None else stacked.weighted_sum(jnp.asarray(weights), rows)
         other = step.new_state.other
         if jax.tree.leaves(other):
             is_stacked = jax.tree.leaves(other)[0].ndim > jax.tree.leaves(difference)[0].ndim

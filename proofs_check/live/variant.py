@@ -105,6 +105,13 @@ class Variant:
         return any(self.declared.get(name) is not None for name in self.declarations.lighter_by)
 
     @property
+    def row_weights(self) -> tuple[float, ...] | None:
+        """Each worker's weight in x, if the invariant of the views declares one."""
+        if self.views is None or "weights" not in self.views.arguments:
+            return None
+        return self.invariants.argument(self.views, "weights") or (1.0,) * self.algorithm.num_workers
+
+    @property
     def steps_in_a_row(self) -> Any:
         """The value of the argument that `IN_A_ROW` names, or 1 if there is none.
 

@@ -339,6 +339,9 @@ def _unmixed(step: Step, *, variant: Variant) -> StepComparison:
     if variant.can_be_lighter:  # that shortens the steps, and does not weight the rows
         weight = jnp.full_like(weight, 1 / num_rows)
     weights = jnp.where(info.workers < 0, weight, info.weights) if all_active else jnp.broadcast_to(weight, (num_rows,))
+    if variant.row_weights is not None:
+        weights = jnp.asarray(variant.row_weights, info.weights.dtype)[indices]
+        weights /= jnp.sum(weights)
 
     def weighted_mean(state: Any, factor: float) -> PyTree:
         mean = stacked.weighted_sum(weights, state.local_params)

@@ -32,6 +32,8 @@ WITHOUT_EFFECT = {
     "no-engine",
     "details",
     "on-change",
+    "tensorboard",
+    "mean-of-last",
     "log",
     "style",
     "font",

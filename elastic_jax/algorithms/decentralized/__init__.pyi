@@ -8,5 +8,6 @@ from . import (
     lead_sgd as lead_sgd,
     noloco_sgd as noloco_sgd,
     push_sum_sgd as push_sum_sgd,
+    quasi_global_momentum_sgd as quasi_global_momentum_sgd,
     swarm_sgd as swarm_sgd,
 )

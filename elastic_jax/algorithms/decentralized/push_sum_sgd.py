@@ -30,6 +30,9 @@ which communication overlaps with computation (τ-OSGP) with τ = d.
 Departures: with a delay, workers push in every step, whereas the source pushes in every
 τ-th step. Each message is exactly d steps late.
 
+Options: with r = `num_pushes`, P_t is the product of the matrices t r, ..., t r + r - 1 of
+`shares`, each of which has its own messages.
+
 Bits: a message contains the numerator and its weight. The weight counts as 32 bits.
 """
 
@@ -184,6 +187,7 @@ def build(
     optimizer: optax.GradientTransformation | None = None,
     shares: share_models.Shares | Callable[[int], share_models.Shares] = share_models.one_peer_exponential,
     delay: int = 0,
+    num_pushes: int = 1,
 ) -> Algorithm:
     """Build push-sum SGD with n workers.
 
@@ -199,6 +203,7 @@ def build(
             workers i + 1, i + 2, i + 4, ... in turn.
         delay: the number of steps d >= 0 that a message takes, in addition to the step
             in which it is sent.
+        num_pushes: the number of pushes r in [1, 64] in each step. With a delay it must be 1.
 
     Raises:
         TypeError, ValueError: if an argument is invalid. The message names the
@@ -223,6 +228,12 @@ def build(
     size, optimizer = base.make_optimizer(step_size, optimizer)
     shares = share_models.check(shares, num_workers=num_workers)
     delay = arguments.integer("delay", delay, low=0)
+    num_pushes = arguments.integer("num_pushes", num_pushes, low=1, high=64)
+    asked = {"shares": shares, "num_pushes": num_pushes}
+    if num_pushes > 1:
+        if delay:
+            raise ValueError(f"num_pushes = {num_pushes} needs delay = 0, not {delay}: a push passes on the one before")
+        shares = share_models._repeated(shares, num_pushes)
     return base.bind(
         (init, step, global_params, consistency_bound),
         oracle=oracle,
@@ -232,6 +243,7 @@ def build(
         delay=delay,
         step_size=size,
         communication=communications.of_shares(shares, delay=delay),
+        asked=asked,
     )
 
 

@@ -7,6 +7,7 @@ from . import (
     federated_averaging_sgd as federated_averaging_sgd,
     hierarchical_sgd as hierarchical_sgd,
     local_sgd as local_sgd,
+    normalized_averaging_sgd as normalized_averaging_sgd,
     outer_optimizer_sgd as outer_optimizer_sgd,
     overlap_local_sgd as overlap_local_sgd,
     scaffnew_sgd as scaffnew_sgd,

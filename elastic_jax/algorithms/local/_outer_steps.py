@@ -11,7 +11,7 @@ import optax
 
 from elastic_jax import compressors, stacked
 from elastic_jax._methods import cuts, duals
-from elastic_jax.algorithms.local import _fragments
+from elastic_jax.algorithms.local import _clients, _fragments
 from elastic_jax.algorithms.local._routes import first_sending
 from elastic_jax.base import PyTree
 from elastic_jax.routes import Flow, Step, route
@@ -34,7 +34,7 @@ def server_step(step: Step, *, period: int, first_exchange: int | None, server_o
     return Flow(params={name: stacked.where(is_due, mean, getattr(step.state, name))})
 
 
-@route("round_start", "controls", "mean_control", optional=("opt_states",))
+@route("round_start", "controls", "mean_control", "participants", optional=("opt_states",))
 def corrected_round(
     step: Step,
     *,
@@ -44,6 +44,8 @@ def corrected_round(
     period: int,
     first_exchange: int | None,
     server_step_size: float,
+    worker_weights: Any = None,
+    local_steps: Any = None,
 ) -> Flow:
     """Participants take corrected steps, and the server moves towards their mean.
 
@@ -51,11 +53,17 @@ def corrected_round(
     of y^i - z).
     """
     state = step.state
-    controls = stacked.take_rows(state.controls, step.info.workers)
-    correction = stacked.subtract(stacked.worker_mean(controls), state.mean_control)
+    controls = stacked.take_rows(state.controls, state.participants)
+    weights = _clients.shares(state.participants, worker_weights)
+    if local_steps is not None:
+        is_last = is_exchange(step.num_steps, period, first_exchange)
+        weights *= is_last | (step.num_steps % period + 1 < jnp.asarray(local_steps)[state.participants])
+    correction = stacked.subtract(
+        stacked.weighted_sum(weights, controls), stacked.scale(weights.sum(), state.mean_control)
+    )
     alpha = duals.step_size_of(step_size, optimizer, state.opt_states, step.info.views, follows_schedule)
     shift = duals.times(duals.step_size_now(alpha, step.num_steps), correction)
-    unshifted = stacked.add(step.params, stacked.worker_mean(step.updates))
+    unshifted = stacked.add(step.params, stacked.weighted_sum(weights, step.updates))
     change = stacked.subtract(stacked.add(unshifted, shift), state.round_start)
     z = stacked.add(state.round_start, stacked.scale(server_step_size, change))
 
@@ -64,7 +72,34 @@ def corrected_round(
         is_due, (z, stacked.like(stacked.subtract(z, unshifted), shift)), (state.round_start, shift)
     )
     slack = stacked.scale(server_step_size, rounding_of_mean(step.info.weights, step.info.views))
-    return Flow(params={"round_start": z}, info={"shift": shift}, slack={"round_start": slack, "shift": slack})
+    return Flow(
+        params={"round_start": z},
+        info={"shift": shift, "weights": weights},
+        slack={"round_start": slack, "shift": slack},
+    )
+
+
+@route("round_start", "participants", "local_params", "opt_states", "num_steps")
+def normalized_round(step: Step, *, optimizer: Any, period: int, first_exchange: int | None, local_steps: Any) -> Flow:
+    """After each round, z moves by the mean of the changes y^i - z, each scaled by the mean of the a_j over its a_i."""
+    z, q = step.state.round_start, step.info.weights
+    stepped = stacked.add(step.info.views, step.updates)
+
+    def serve() -> tuple[PyTree, PyTree, PyTree]:
+        lengths = jax.tree.map(lambda _: jnp.ones_like(q), z)
+        if local_steps is not None:
+            lengths = _clients.path_lengths(optimizer, step.state, period, local_steps)
+        factors = jax.tree.map(lambda a: jnp.where(a == 0, 0, jnp.average(a, weights=q) / a), lengths)
+        scaled = jax.tree.map(stacked.scale_rows, factors, add_to_all(stepped, stacked.scale(-1.0, z)))
+        new_z = stacked.add(z, stacked.weighted_sum(q, scaled))
+        slack = stacked.scale(2.0, rounding_of_mean(q, jax.tree.map(stacked.scale_rows, factors, stepped)))
+        return stacked.like((new_z, stacked.subtract(new_z, stacked.weighted_sum(q, stepped)), slack), (z,) * 3)
+
+    zeros = stacked.zeros(z, is_wide=False)
+    new_z, shift, slack = stacked.if_due(
+        is_exchange(step.num_steps, period, first_exchange), serve, lambda: (z, zeros, zeros)
+    )
+    return Flow(params={"round_start": new_z}, info={"shift": shift}, slack={"round_start": slack, "shift": slack})
 
 
 @route("outer_params", "outer_opt_states", "outer_memories", "next_averaging", "membership")

@@ -33,19 +33,53 @@ from elastic_jax.routes._timetable import is_exchange
 
 @route("local_params", "participants", views=OWN_PARAMS, shapes=lambda num_sampled: [num_sampled])
 def sampled_rounds(
-    step: Step, *, period: int, first_exchange: int | None, worker_weights: Any, num_sampled: int, server_optimizer: Any
+    step: Step,
+    *,
+    period: int,
+    first_exchange: int | None,
+    worker_weights: Any,
+    num_sampled: int,
+    server_optimizer: Any,
+    local_steps: Any = None,
 ) -> Flow:
     """Follow `routes.outer` among a round's participants, then draw new participants."""
+    return _of_participants(
+        step, period, first_exchange, worker_weights, num_sampled, local_steps, has_shift=server_optimizer is not None
+    )
+
+
+@route("local_params", "participants", views=OWN_PARAMS, shapes=lambda num_sampled: [num_sampled])
+def shifted_rounds(
+    step: Step, *, period: int, first_exchange: int | None, worker_weights: Any, num_sampled: int, local_steps: Any
+) -> Flow:
+    """Follow `sampled_rounds` for a server that always shifts the average."""
+    return _of_participants(step, period, first_exchange, worker_weights, num_sampled, local_steps, has_shift=True)
+
+
+def _of_participants(
+    step: Step,
+    period: int,
+    first_exchange: int | None,
+    worker_weights: Any,
+    num_sampled: int,
+    client_steps: Any,
+    *,
+    has_shift: bool,
+) -> Flow:
     workers = step.state.participants
     weights = jnp.asarray(worker_weights)[workers]
     is_due = is_exchange(step.num_steps, period, first_exchange)
-    flow = average(step, is_due, weights / jnp.sum(weights), has_shift=server_optimizer is not None)
+    flow = average(step, is_due, weights / jnp.sum(weights), has_shift=has_shift)
 
     def draw() -> Array:
         return mixings.draw_participants(step.keys.schedule, num_sampled=num_sampled, num_workers=len(worker_weights))
 
     participants = stacked.if_due(is_due, draw, lambda: workers)
-    return replace(flow, schedule={"participants": participants}, info={**flow.info, "workers": workers})
+    info = {**flow.info, "workers": workers}
+    if client_steps is not None:
+        waits = ~is_due & (step.num_steps % period + 1 >= jnp.asarray(client_steps)[workers])
+        info = {"workers": jnp.where(waits, -1, workers), "weights": jnp.where(waits, 0, info["weights"])}
+    return replace(flow, schedule={"participants": participants}, info=info)
 
 
 def first_sending(index: int, period: Any, num_fragments: int, first_exchange: int | None) -> int | None:

@@ -26,11 +26,14 @@ arXiv 1602.05629 (second hand), Algorithm 1; Li et al., MLSys 2020,
 arXiv 1812.06127 (second hand), for FedProx; Reddi et al., ICLR 2021,
 arXiv 2003.00295 (second hand), for FedOpt.
 
-Departures: a round is counted in local steps, not in epochs. Workers outside the sample
-are overwritten, so the averaging is not a doubly stochastic mixing. For a doubly
-stochastic mixing, use `local_sgd` with `num_sampled`.
+Departures: the last batch of a local epoch is filled up from the epoch's beginning. Workers
+outside the sample are overwritten, so the averaging is not a doubly stochastic mixing. For a
+doubly stochastic mixing, use `local_sgd` with `num_sampled`.
 
-Options: `first_exchange` sets the number of steps in the first round. FedProx and
+Options: with `local_epochs`, or a period for each worker, client i takes τ_i steps, and
+H = max_i τ_i. In the other steps it waits before its last one, and has u^i = 0.
+
+`first_exchange` sets the number of steps in the first round. FedProx and
 FedOpt use the server's parameters z_r in round r:
 
     u_t^i     = -α (g_t^i + μ (x_t^i - z_r))    μ = `proximal`: FedProx
@@ -46,18 +49,15 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import jax.numpy as jnp
-import numpy as np
 import optax
 from jax import Array
 
 from elastic_jax import base, invariants, mixings, stacked
-from elastic_jax._core import arguments, arrays
-from elastic_jax._core.opt_states import reset_optimizers
+from elastic_jax._core import arguments
 from elastic_jax._methods import bounds, frozen, options, timetables
-from elastic_jax.algorithms.local import _outer_steps, _routes, _servers
+from elastic_jax.algorithms.local import _clients, _outer_steps, _routes, _servers
+from elastic_jax.algorithms.local._clients import objective_weights as objective_weights
 from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, PyTree, Served, Stacked, StepSize, Unmixed
-
-OPT_STATES = ("kept", "reset")
 
 _EXTRA_TRAFFIC = "every step moves the optimiser states of the participants, which stay on the devices of their workers"
 
@@ -65,7 +65,7 @@ _EXTRA_TRAFFIC = "every step moves the optimiser states of the participants, whi
 class State(NamedTuple):
     """State of federated averaging.
 
-    Bytes: 4 + num_sampled * (4 + P) + n * O + P + server_O.
+    Bytes: 4 + num_sampled * (4 + P + 4 * (local_epochs != None)) + n * O + P + server_O.
     """
 
     num_steps: Array
@@ -88,6 +88,8 @@ class State(NamedTuple):
 
     The field is () if `server_params` holds z_r.
     """
+    shuffles: Stacked[PyTree] = ()
+    """uint32[c]. The seeds of the participants' orders in this round; () without `local_epochs`."""
 
 
 def init(
@@ -97,6 +99,7 @@ def init(
     optimizer: optax.GradientTransformation,
     server_optimizer: optax.GradientTransformation | None = None,
     has_server: bool = False,
+    local_epochs: int | None = None,
     num_sampled: int,
     num_workers: int,
 ) -> State:
@@ -110,6 +113,7 @@ def init(
         server_params=params if has_server else (),
         server_opt_state=() if server_optimizer is None else stacked.init_optimizer(server_optimizer, params, key),
         last_average=() if has_server else params,
+        shuffles=_clients.first_shuffles(local_epochs, num_sampled),
     )
 
 
@@ -123,6 +127,7 @@ def step(
     oracle: Oracle,
     optimizer: optax.GradientTransformation,
     period: int,
+    local_steps: _clients.LocalSteps = None,
     first_exchange: int | None = None,
     num_sampled: int,
     worker_weights: tuple[float, ...],
@@ -139,20 +144,20 @@ def step(
     t = state.num_steps
     was_due, is_due = (timetables.is_due(steps, period, first_exchange) for steps in (t, t + 1))
     rows = None if num_sampled == num_workers else workers
-    weights = _shares(workers, worker_weights)
+    weights = _clients.shares(workers, worker_weights)
+    turn = _clients.turn(keys, state, period, local_steps)
 
     # read: v^i = x^i
     views = state.local_params
     own_states = stacked.take_rows(state.opt_states, rows)
     if opt_states_at_joining == "reset":
-        new_states = reset_optimizers(optimizer, own_states, views, keys.samples)
-        own_states = stacked.where(was_due, new_states, own_states)
+        own_states = _clients.fresh_if(was_due, optimizer, own_states, views, keys)
     own_states = stacked.at_step(own_states, t, optimizer, stacked.first(views))  # some have missed steps
 
     # compute: g^i = g_i(v^i, ξ^i), u^i = -α g^i, y^i = x^i + u^i
-    losses, grads = oracle(stacked.worker_keys(keys.samples, workers), views, data, workers)
+    losses, grads = oracle(stacked.worker_keys(keys.samples, workers), views, turn.data(data), workers)
     pulled = _servers.pulled(grads, state, proximal)
-    updates, own_states = stacked.update_optimizers(optimizer, pulled, own_states, views, losses)
+    updates, own_states = turn.update(optimizer, pulled, own_states, views, losses)
     y = stacked.add(views, updates)
 
     # communicate, every H steps: x^i = Σ_S q_j y^j, for the participants of the next round
@@ -165,15 +170,22 @@ def step(
 
     # apply
     opt_states = stacked.put_rows(state.opt_states, rows, own_states)
-    return State(t + 1, participants, x, opt_states), base.info(
-        workers=workers, views=views, losses=losses, grads=grads, updates=updates, weights=weights, bits_sent=bits
+    return State(t + 1, participants, x, opt_states, shuffles=turn.shuffles), turn.info(
+        lambda: stacked.weighted_sum(weights, views),
+        workers=workers,
+        views=views,
+        losses=losses,
+        grads=grads,
+        updates=updates,
+        weights=weights,
+        bits_sent=bits,
     )
 
 
 @frozen.read_from("local_params")
 def global_params(state: State, *, worker_weights: tuple[float, ...]) -> Params:
     """Return the participants' weighted mean, x_t = Σ_{i in S_r} q_i x_t^i."""
-    return stacked.weighted_sum(_shares(state.participants, worker_weights), state.local_params)
+    return stacked.weighted_sum(_clients.shares(state.participants, worker_weights), state.local_params)
 
 
 def consistency_bound(
@@ -201,9 +213,7 @@ def consistency_bound(
     del params
     if proximal is not None and isinstance(step_size, float) and step_size * proximal > 2:
         return None
-    ascending = sorted(worker_weights)
-    smallest_share = ascending[0] / (ascending[0] + sum(ascending[len(ascending) - num_sampled + 1 :]))
-    missing = 2 * (1 - smallest_share) * (timetables.longest(period, first_exchange) - 1)
+    missing = _clients.most_missing(period, first_exchange, num_sampled, worker_weights)
     return bounds.of_missing_updates(missing, step_size, constants)
 
 
@@ -213,10 +223,11 @@ def build(
     num_workers: int,
     step_size: StepSize | None = None,
     optimizer: optax.GradientTransformation | None = None,
-    period: int = 4,
+    period: int | Sequence[int] | None = None,
+    local_epochs: int | None = None,
     first_exchange: int | None = None,
     num_sampled: int | None = None,
-    worker_weights: Sequence[float] | None = None,
+    worker_weights: Sequence[float] | str | None = None,
     opt_states_at_joining: str = "kept",
     server_optimizer: optax.GradientTransformation | None = None,
     proximal: float | None = None,
@@ -231,13 +242,17 @@ def build(
             float, or an optax schedule over the steps of the run. Default 0.1.
         optimizer: an optax optimiser to use instead of plain SGD. Each worker has its
             own copy.
-        period: the number of local steps H >= 1 per round.
-        first_exchange: the step T >= 1 after which the first exchange happens. Later
-            exchanges follow every H steps. Default H.
+        period: the number of local steps H >= 1 per round, or a τ_i for each worker.
+            Default 4.
+        local_epochs: the number of passes E >= 1 over a client's shard per round, instead of
+            `period`. Each pass is shuffled, and has ⌈m_i/b⌉ batches. It needs the oracle of a
+            problem with a `batch_size`. On a CPU, a client that waits computes no gradient.
+        first_exchange: the step T >= 1 after which the first exchange happens, if all workers
+            have one period. Later exchanges follow every H steps. Default H.
         num_sampled: the number of participants c in [1, n] per round. Default all
             workers.
-        worker_weights: the weights p_i up to a common factor, as n numbers > 0, e.g.
-            each worker's number of examples. Default equal weights.
+        worker_weights: the weights p_i up to a common factor, as n numbers > 0, or "sizes"
+            for the numbers of examples in a problem's shards. Default equal weights.
         opt_states_at_joining: what happens to a worker's optimiser state when the
             worker joins a round: "kept", or "reset" as in Flower and FedJAX.
         server_optimizer: an optax optimiser for the pseudo-gradients, whose schedules
@@ -266,12 +281,12 @@ def build(
     """
     num_workers = arguments.worker_count(num_workers)
     size, optimizer = base.make_optimizer(step_size, optimizer)
-    period = arguments.positive_integer("period", period)
+    rounds = _clients.check_rounds(oracle, period, local_epochs, first_exchange, default=4, num_workers=num_workers)
     if num_sampled is None:
         num_sampled = num_workers
     num_sampled = arguments.integer("num_sampled", num_sampled, low=1, high=num_workers)
-    weights = arguments.weights("worker_weights", worker_weights, number=num_workers)
-    arguments.one_of("opt_states_at_joining", opt_states_at_joining, OPT_STATES)
+    weights = _clients.check_weights(oracle, worker_weights, num_workers)
+    arguments.one_of("opt_states_at_joining", opt_states_at_joining, _clients.OPT_STATES)
     if server_optimizer is not None:
         server_optimizer = arguments.optimizer("server_optimizer", server_optimizer)
     if proximal is not None:
@@ -281,8 +296,6 @@ def build(
         oracle=oracle,
         num_workers=num_workers,
         optimizer=optimizer,
-        period=period,
-        first_exchange=timetables.check(first_exchange),
         num_sampled=num_sampled,
         worker_weights=weights,
         opt_states_at_joining=opt_states_at_joining,
@@ -293,6 +306,7 @@ def build(
         update_rule=None if proximal is None else "steps along the gradients and a proximal term",
         communication=base.Communication("server"),
         extra_traffic=_EXTRA_TRAFFIC if num_sampled < num_workers and size is None else None,
+        **rounds,
     )
 
 
@@ -300,6 +314,7 @@ SGD_LIMIT: Mapping[str, Any] = {"period": 1}
 
 ROUTE = _routes.sampled_rounds.on("local_params", "participants")
 INVARIANTS = (
+    invariants.own_params(active="participants", weights="worker_weights"),
     invariants.rounds("period", first="first_exchange"),
     invariants.optimizer_states("opt_states", participants="participants", server_params="server_params"),
     _outer_steps.server_step.on("server_params", "server_opt_state", "last_average"),
@@ -315,29 +330,3 @@ function that gives the arguments of `cooperative_sgd` for n workers.
 """
 
 ADDED = {"last_average": _servers.mean_of_clients}
-
-
-def objective_weights(*, worker_weights: Sequence[float], num_sampled: int) -> Any:
-    """Return each worker's expected weight q_i, up to a common factor.
-
-    `metrics.weighted_objective` uses these weights. They are the p_i if all workers
-    take part, and they are equal if only one worker takes part. In between, they are
-    estimated from at least 100 samples that contain each worker. The samples are the
-    same in every call.
-    """
-    n = len(worker_weights)
-    if num_sampled == n or len(set(worker_weights)) == 1:
-        return worker_weights
-    from scipy import ndimage  # slow to import
-
-    # In a random order, the window around a worker is a random sample that contains it.
-    orders = np.random.default_rng(0).random((max(100, 10**5 // n), n)).argsort()
-    weights = np.take(worker_weights, orders)
-    shares = weights / ndimage.uniform_filter1d(weights, num_sampled, mode="wrap")
-    return np.bincount(orders.ravel(), shares.ravel())
-
-
-def _shares(participants: Array, worker_weights: tuple[float, ...]) -> Array:
-    """Return the participants' weights q_i, float[c]."""
-    weights = arrays.of_numbers(worker_weights)[participants]
-    return weights / jnp.sum(weights)

@@ -29,12 +29,16 @@ Source: Karimireddy, Kale, Mohri, Reddi, Stich, Suresh, SCAFFOLD, ICML 2020,
 arXiv 1910.06378 (recalled), with controls computed from the change over a round (its
 option II).
 
-Departures: a round is counted in local steps, not in epochs. The server computes the
-new control variates from the parameters that it receives, so workers send only their
-parameters.
+Departures: the server computes the new control variates from the parameters that it
+receives, so workers send only their parameters. With another optimiser than plain SGD, the
+correction is added to its update, and not to the gradient, as in NIID-Bench.
 
 Options: with T = `first_exchange`, workers exchange after steps T, T + H, .... The
 first exchange then divides by α T instead of α H.
+
+With `local_epochs`, or a period for each worker, client i takes τ_i steps as in
+`federated_averaging_sgd`, and divides by α τ_i. With `worker_weights` p_i, the means over S_r
+have the weights p_i / Σ_{j in S_r} p_j, and q = Σ_i p_i q^i.
 
 Use this variant instead of `federated_averaging_sgd` if the workers' data are
 heterogeneous.
@@ -42,7 +46,8 @@ heterogeneous.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 import jax
@@ -51,9 +56,9 @@ import optax
 from jax import Array
 
 from elastic_jax import base, invariants, mixings, stacked
-from elastic_jax._core import arguments
+from elastic_jax._core import arguments, arrays
 from elastic_jax._methods import bounds, duals, frozen, timetables, worker_optimizers
-from elastic_jax.algorithms.local import _outer_steps
+from elastic_jax.algorithms.local import _clients, _outer_steps
 from elastic_jax.base import (
     Algorithm,
     Constants,
@@ -72,7 +77,7 @@ _EXTRA_TRAFFIC = "every step reads the controls of the participants, which stay 
 
 
 class State(NamedTuple):
-    """State of SCAFFOLD. Bytes: 4 + num_sampled * (4 + P) + 2 * P + n * (P + O)."""
+    """State of SCAFFOLD. Bytes: 4 + num_sampled * (4 + P + 4 * (local_epochs != None)) + 2 * P + n * (P + O)."""
 
     num_steps: Array
     """int32[]. Number of local steps taken since the start of the run."""
@@ -88,10 +93,18 @@ class State(NamedTuple):
     """[...], gradient units. The mean control variate q_r = (1/n) Σ_i q_r^i."""
     opt_states: Stacked[PyTree]
     """[n, ...]. The state of each worker's optimiser."""
+    shuffles: Stacked[PyTree] = ()
+    """uint32[c]. The seeds of the participants' orders in this round; () without `local_epochs`."""
 
 
 def init(
-    key: Array, params: Params, *, optimizer: optax.GradientTransformation, num_sampled: int, num_workers: int
+    key: Array,
+    params: Params,
+    *,
+    optimizer: optax.GradientTransformation,
+    local_epochs: int | None = None,
+    num_sampled: int,
+    num_workers: int,
 ) -> State:
     """Return the initial state: the first participants start from `params` [...].
 
@@ -106,6 +119,7 @@ def init(
         controls=stacked.broadcast(stacked.zeros(params), num_workers),
         mean_control=stacked.zeros(params),
         opt_states=stacked.init_optimizers(optimizer, params, key, num_workers=num_workers),
+        shuffles=_clients.first_shuffles(local_epochs, num_sampled),
     )
 
 
@@ -119,8 +133,11 @@ def step(
     optimizer: optax.GradientTransformation,
     step_size: StepSize | None,
     period: int,
+    local_steps: _clients.LocalSteps = None,
     first_exchange: int | None = None,
     num_sampled: int,
+    worker_weights: tuple[float, ...] | None = None,
+    opt_states_at_joining: str = "kept",
     server_step_size: float,
     num_workers: int,
     follows_schedule: bool,
@@ -130,58 +147,67 @@ def step(
     The equations are in the module's docstring.
     """
     keys = base.split_key(key)
-    workers = state.participants
-    is_due = timetables.is_due(state.num_steps + 1, period, first_exchange)
+    t, workers = state.num_steps, state.participants
+    is_due = timetables.is_due(t + 1, period, first_exchange)
     rows = None if num_sampled == num_workers else workers
     alpha = duals.step_size_of(step_size, optimizer, state.opt_states, state.local_params, follows_schedule)
+    turn = _clients.turn(keys, state, period, local_steps)
+    mean = partial(_clients.mean, workers, worker_weights)
 
     # read: v^i = x^i
     views = state.local_params
     own_states = stacked.take_rows(state.opt_states, rows)
-    own_states = stacked.at_step(own_states, state.num_steps, optimizer, stacked.first(views))
+    if opt_states_at_joining == "reset":
+        own_states = _clients.fresh_if(timetables.is_due(t, period, first_exchange), optimizer, own_states, views, keys)
+    own_states = stacked.at_step(own_states, t, optimizer, stacked.first(views))
 
     # compute: g^i = g_i(v^i, ξ^i), u^i = -α g^i, y^i = x^i + u^i + α (q^i - q)
-    losses, grads = oracle(stacked.worker_keys(keys.samples, workers), views, data, workers)
-    updates, own_states = stacked.update_optimizers(optimizer, grads, own_states, views, losses)
+    losses, grads = oracle(stacked.worker_keys(keys.samples, workers), views, turn.data(data), workers)
+    updates, own_states = turn.update(optimizer, grads, own_states, views, losses)
     own_controls = stacked.take_rows(state.controls, rows)
     differences = _subtract_from_rows(own_controls, state.mean_control)
-    corrections = duals.times(duals.step_size_now(alpha, state.num_steps), differences)
+    corrections = turn.only(duals.times(duals.step_size_now(alpha, t), differences))
     stepped_params = stacked.add(stacked.add(views, updates), corrections)
 
     # communicate, every H steps: x^i = z = z + ε mean(y^i - z), q^i = q^i - q + (z - y^i)/(α H), q = mean(q^i)
     def serve() -> tuple[PyTree, ...]:
         changes = _subtract_from_rows(*stacked.wide((stepped_params, state.round_start)))
-        z = stacked.add(state.round_start, stacked.scale(server_step_size, stacked.worker_mean(changes)))
-        size = duals.step_size_of_round(alpha, state.num_steps, period, first_exchange)
-        new_controls = stacked.subtract(differences, duals.over(changes, size))
-        mean_change = stacked.worker_mean(stacked.subtract(new_controls, own_controls))
-        mean = stacked.add(state.mean_control, stacked.scale(num_sampled / num_workers, mean_change))
+        z = stacked.add(state.round_start, stacked.scale(server_step_size, mean(changes)))
+        new_controls = stacked.subtract(
+            differences, _per_step(changes, alpha, state, period, local_steps, first_exchange)
+        )
+        mean_change = mean(stacked.subtract(new_controls, own_controls))
+        share = (
+            num_sampled / num_workers if worker_weights is None else arrays.of_numbers(worker_weights)[workers].sum()
+        )
+        q = stacked.add(state.mean_control, stacked.scale(share, mean_change))
         drawn = mixings.draw_participants(keys.schedule, num_sampled=num_sampled, num_workers=num_workers)
-        return drawn, stacked.broadcast(z, num_sampled), z, stacked.put_rows(state.controls, rows, new_controls), mean
+        return drawn, stacked.broadcast(z, num_sampled), z, stacked.put_rows(state.controls, rows, new_controls), q
 
     unchanged = workers, stepped_params, state.round_start, state.controls, state.mean_control
     participants, x, z, controls, mean_control = stacked.if_due(is_due, serve, lambda: unchanged, is_buffered=True)
 
     # apply
     opt_states = stacked.put_rows(state.opt_states, rows, own_states)
-    new_state = State(state.num_steps + 1, participants, x, z, controls, mean_control, opt_states)
-    change = stacked.subtract(stacked.worker_mean(x), stacked.worker_mean(views))
-    return new_state, base.info(
+    new_state = State(t + 1, participants, x, z, controls, mean_control, opt_states, turn.shuffles)
+    change = stacked.subtract(mean(x), mean(views))
+    return new_state, turn.info(
+        partial(mean, views),
         workers=workers,
         views=views,
         losses=losses,
         grads=grads,
         updates=updates,
-        weights=jnp.full(num_sampled, 1.0 / num_sampled),
+        weights=_clients.shares(workers, worker_weights),
         bits_sent=jnp.where(is_due, 8.0 * stacked.num_bytes(change), 0.0),
-        shift=stacked.subtract(change, stacked.worker_mean(updates)),
+        shift=stacked.subtract(change, mean(updates)),
     )
 
 
 @frozen.read_from("local_params")
-def global_params(state: State) -> Params:
-    """Return the participants' mean, x_t = (1/c) Σ_{i in S_r} x_t^i."""
-    return stacked.worker_mean(state.local_params)
+def global_params(state: State, *, worker_weights: tuple[float, ...] | None = None) -> Params:
+    """Return the participants' mean, x_t = (1/c) Σ_{i in S_r} x_t^i, or their weighted mean."""
+    return _clients.mean(state.participants, worker_weights, state.local_params)
 
 
 def consistency_bound(
@@ -190,8 +216,10 @@ def consistency_bound(
     *,
     step_size: StepSize | None,
     period: int,
+    local_steps: _clients.LocalSteps = None,
     first_exchange: int | None = None,
     num_sampled: int,
+    worker_weights: tuple[float, ...] | None = None,
     server_step_size: float,
     num_workers: int,
 ) -> float | None:
@@ -206,12 +234,12 @@ def consistency_bound(
     The corrections are 0 in the first round, so the T steps of that round count as in
     `local_sgd`.
 
-    With fewer participants or with ε != 1, the result is None for H > 1. It is also
-    None if the optimiser is not SGD with a constant step size, or if M is unknown.
+    With fewer participants, unequal weights or steps, or ε != 1, the result is None for
+    H > 1. It is also None if the optimiser is not SGD with a constant step size, or if M is unknown.
     """
     del params
     longest = timetables.longest(period, first_exchange)
-    if longest > 1 and (num_sampled < num_workers or server_step_size != 1):
+    if longest > 1 and (num_sampled < num_workers or server_step_size != 1 or worker_weights or local_steps):
         return None
     return bounds.of_missing_updates(
         2 * (1 - 1 / num_workers) * max(2 * (period - 1), longest - 1), step_size, constants
@@ -224,9 +252,12 @@ def build(
     num_workers: int,
     step_size: StepSize | None = None,
     optimizer: optax.GradientTransformation | None = None,
-    period: int = 8,
+    period: int | Sequence[int] | None = None,
+    local_epochs: int | None = None,
     first_exchange: int | None = None,
     num_sampled: int | None = None,
+    worker_weights: Sequence[float] | str | None = None,
+    opt_states_at_joining: str = "kept",
     server_step_size: float = 1.0,
     follows_schedule: bool = True,
 ) -> Algorithm:
@@ -241,11 +272,18 @@ def build(
         optimizer: an optax optimiser to use instead of plain SGD. Each worker has its
             own copy. A nonlinear optimiser, such as Adam, moves the fixed point and
             gives a warning.
-        period: the number of local steps H >= 1 per round.
-        first_exchange: the step T >= 1 after which the first exchange happens. Later
-            exchanges follow every H steps. Default H.
+        period: the number of local steps H >= 1 per round, or a τ_i for each worker.
+            Default 8.
+        local_epochs: the number of passes E >= 1 over a client's shard per round, instead of
+            `period`, as in `federated_averaging_sgd.build`.
+        first_exchange: the step T >= 1 after which the first exchange happens, if all workers
+            have one period. Later exchanges follow every H steps. Default H.
         num_sampled: the number of participants c in [1, n] per round. Default all
             workers.
+        worker_weights: the weights p_i up to a common factor, as n numbers > 0, or "sizes"
+            for the numbers of examples in a problem's shards. Default equal weights.
+        opt_states_at_joining: what happens to a worker's optimiser state when the
+            worker joins a round: "kept", or "reset" as in Flower and NIID-Bench.
         server_step_size: the server's step size ε > 0.
         follows_schedule: whether the corrections follow a schedule inside `optimizer`.
             Otherwise a change of its step size throws x off the optimum.
@@ -278,14 +316,15 @@ def build(
         oracle=oracle,
         num_workers=num_workers,
         optimizer=optimizer,
-        period=arguments.positive_integer("period", period),
-        first_exchange=timetables.check(first_exchange),
         num_sampled=arguments.integer("num_sampled", num_sampled, low=1, high=num_workers),
+        worker_weights=None if worker_weights is None else _clients.check_weights(oracle, worker_weights, num_workers),
+        opt_states_at_joining=arguments.one_of("opt_states_at_joining", opt_states_at_joining, _clients.OPT_STATES),
         server_step_size=arguments.positive_real("server_step_size", server_step_size),
         follows_schedule=arguments.flag("follows_schedule", follows_schedule),
         step_size=size,
         communication=base.Communication("server"),
         extra_traffic=_EXTRA_TRAFFIC if num_sampled < num_workers else None,
+        **_clients.check_rounds(oracle, period, local_epochs, first_exchange, default=8, num_workers=num_workers),
     )
     return worker_optimizers.check_fixed_point(algorithm, optimizer)
 
@@ -293,10 +332,10 @@ def build(
 SGD_LIMIT: Mapping[str, Any] = {"period": 1}
 
 INVARIANTS = (
-    invariants.own_params(),
+    invariants.own_params(active="participants", weights="worker_weights"),
     invariants.rounds("period", first="first_exchange"),
-    invariants.same_mean("controls", "mean_control", text="Σ_i q^i = n q"),
-    _outer_steps.corrected_round.on("round_start", "controls", "mean_control", "opt_states"),
+    invariants.same_mean("controls", "mean_control", weights="worker_weights", text="Σ_i q^i = n q"),
+    _outer_steps.corrected_round.on("round_start", "controls", "mean_control", "participants", "opt_states"),
     invariants.carried_states("opt_states"),
 )
 
@@ -305,6 +344,20 @@ CORRECTED: Mapping[str, Any] = {"follows_schedule": False}
 
 EXACT: tuple[Mapping[str, Any], ...] = ({"period": 4}, {"period": 4, "num_sampled": 2})
 """Arguments with which exact gradients lead to the optimum on heterogeneous data."""
+
+
+def objective_weights(*, worker_weights: Sequence[float] | None, num_workers: int) -> Sequence[float]:
+    """Return the p_i. The controls make them the weights of the objective, whoever is sampled."""
+    return worker_weights or (1.0,) * num_workers
+
+
+def _per_step(
+    changes: PyTree, alpha: Any, state: State, period: int, local_steps: _clients.LocalSteps, first_exchange: int | None
+) -> PyTree:
+    """Divide each participant's change [c, ...] by the sum of its step sizes in this round."""
+    if local_steps is None:
+        return duals.over(changes, duals.step_size_of_round(alpha, state.num_steps, period, first_exchange))
+    return jax.vmap(duals.over)(changes, _clients.step_size_sums(alpha, state, period, local_steps))
 
 
 def _subtract_from_rows(rows: PyTree, params: PyTree) -> PyTree:

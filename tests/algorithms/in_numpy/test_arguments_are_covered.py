@@ -12,8 +12,11 @@ from in_numpy.tiny import KEY
 
 TESTS = vars(test_asynchronous) | vars(test_decentralized) | vars(test_local) | vars(test_synchronous)
 IN_EVERY_CASE = {"oracle", "num_workers", "clock", "own_optimizers"}
-ELSEWHERE = {"step_size", "leaf_order"}
-"""The first only makes an optimiser, or else has a case; `test_bounds` has it too. The second needs a network."""
+ELSEWHERE = {"step_size", "leaf_order", "local_epochs"}
+"""The first only makes an optimiser, or else has a case; `test_bounds` has it too. The second needs a network.
+
+The third needs a problem, and gives a period for each worker: see `test_local_epochs`.
+"""
 MODES = {
     "mode": algorithms.swarm_sgd.MODES,
     "order": algorithms.gradient_tracking_sgd.ORDERS,

@@ -98,6 +98,8 @@ IN_UNITS_OF_M = {
     "overlap_local anchor_decay=0.5": None,
     "scaffold": 2 * APART * 7,
     "scaffold num_sampled=2": None,
+    "scaffold period=(1,2,3,4)": None,
+    "normalized_averaging period=(1,2,3,6)": APART * 5,
     "scaffnew mean_period=1": 0,
     "sparta fraction=0.84": APART * HELD,
     **dict.fromkeys(("scaffnew", "asynchronous_elastic_averaging", "asynchronous_gossip", "swarm mode=lagged")),
@@ -117,6 +119,11 @@ IN_UNITS_OF_M = {
     "noloco momentum=0.0": 0.7 * 4 * 2 / (1 - math.sqrt(1 - 2 / 3 * (1 - 0.3**2))) + APART * 3,
     "noloco topology=ring": None,
     "push_sum shares=directed_ring": summed((EYE + np.roll(EYE, 1, axis=0)) / 2),
+    "push_sum shares=directed_ring num_pushes=2": summed(
+        np.linalg.matrix_power((EYE + np.roll(EYE, 1, axis=0)) / 2, 2)
+    ),
+    "quasi_global_momentum momentum=0.0": summed(RING),
+    "quasi_global_momentum": None,
     "swarm local_steps=3": max(np.roots([1 / 3, -6, -9])) / 2 + 2,
     "swarm parallel=True": 2 * (2 / (1 - math.sqrt(1 / 3)) - 1),
 }

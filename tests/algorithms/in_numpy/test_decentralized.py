@@ -88,6 +88,18 @@ def test_decentlam_sgd(run, topology=RING, momentum=0.9, is_corrected=True):
         yield x.mean(0), {"bits_sent": BITS * num_receivers(w)}
 
 
+@compare({"step_size": decaying}, REAL | {"momentum": 0.4, "nesterov": True})
+def test_quasi_global_momentum_sgd(run, topology=RING, momentum=0.9, nesterov=False):
+    x, m, w = copies(), 0, topology.mixing_matrix
+    for t in run:
+        alpha = run.alpha(t, True)
+        g = -run.updates(x) / alpha
+        direction = g + momentum * m
+        new_x = w @ (x - alpha * (g + momentum * direction if nesterov else direction))
+        x, m = new_x, momentum * m + (1 - momentum) * (x - new_x) / alpha
+        yield x.mean(0), {"bits_sent": BITS * num_receivers(w)}
+
+
 @compare(
     TIMETABLE | {"step_size": decaying},
     REAL | {"is_lazy": False, "combine_first": True},
@@ -158,16 +170,23 @@ def test_noloco_sgd(run, topology=COMPLETE, period=4, first_exchange=None, outer
         yield x.mean(0), {"bits_sent": BITS * due * (partners != ALL)}
 
 
-@compare({}, {"optimizer": ADAMW, "shares": shares.random_peers(N), "delay": 2})
-def test_push_sum_sgd(run, shares=None, delay=0):
+@compare(
+    {},
+    {"optimizer": ADAMW, "shares": shares.random_peers(N), "delay": 2},
+    {"optimizer": ADAMW, "shares": shares.random_peers(N), "num_pushes": 2},
+    {"num_pushes": 3},
+)
+def test_push_sum_sgd(run, shares=None, delay=0, num_pushes=1):
     x = np.column_stack([copies(), np.ones(N)])  # the weight travels as a further entry
     arriving = np.zeros((T + delay, N, D + 1))
     for t in run:
         x[:, :D] += run.updates(x[:, :D] / x[:, D:])
-        hops = np.asarray(jax.random.randint(run.keys.schedule, (N,), 1, N, np.int32)) if shares else 2 ** (t % 2)
-        np.add.at(arriving[t + delay], (ALL + hops) % N, x / 2)
-        x = x / 2 + arriving[t]
-        yield (x + arriving[t + 1 :].sum(0)).mean(0)[:D], {"bits_sent": BITS + 32}
+        for push in range(t * num_pushes, (t + 1) * num_pushes):
+            key = jax.random.fold_in(run.keys.schedule, push % num_pushes) if num_pushes > 1 else run.keys.schedule
+            hops = np.asarray(jax.random.randint(key, (N,), 1, N, np.int32)) if shares else 2 ** (push % 2)
+            np.add.at(arriving[t + delay], (ALL + hops) % N, x / 2)
+            x, arriving[t] = x / 2 + arriving[t], 0
+        yield (x + arriving[t + 1 :].sum(0)).mean(0)[:D], {"bits_sent": num_pushes * (BITS + 32)}
 
 
 def near(distance=None):

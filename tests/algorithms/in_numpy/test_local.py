@@ -32,6 +32,7 @@ from in_numpy.tiny import (
 
 TIMETABLE = {"period": 3, "first_exchange": 5}
 REAL = TIMETABLE | {"optimizer": ADAMW}
+UNEQUAL = {"optimizer": ADAMW, "period": (1, 3, 4, 2), "num_sampled": 3, "worker_weights": WEIGHTS}
 LEAVING = {"optimizer": ADAMW, "members": MEMBERS}
 
 draw_participants = jax.jit(mixings.draw_participants, static_argnames=("num_workers", "num_sampled"))
@@ -39,6 +40,14 @@ draw_participants = jax.jit(mixings.draw_participants, static_argnames=("num_wor
 
 def participants(key, number):
     return np.asarray(draw_participants(key, num_workers=N, num_sampled=number))
+
+
+def working(t, period, workers):
+    """Return the participants, with -1 for those that wait: one with a shorter period does so before its last step."""
+    if isinstance(period, int):
+        return workers
+    place = t % max(period)
+    return np.where((place == max(period) - 1) | (place < np.take(period, workers) - 1), workers, -1)
 
 
 def rejoin(run, members, x, z, opt_states_at_return):
@@ -194,6 +203,7 @@ def test_hierarchical_sgd(
     {},
     REAL | {"num_sampled": 3, "worker_weights": WEIGHTS, "proximal": 0.4},
     REAL | {"opt_states_at_joining": "reset", "server_optimizer": ADAMW},
+    UNEQUAL | {"opt_states_at_joining": "reset", "proximal": 0.4},
 )
 def test_federated_averaging_sgd(
     run,
@@ -210,32 +220,71 @@ def test_federated_averaging_sgd(
     for t in run:
         q = shares(np.take(worker_weights, workers))
         run.optimizer.schedule_steps[:] = t
-        x = x + run.optimizer(run.grads(x, workers) + proximal * (x - z), x, workers)
-        if due := is_due(t + 1, period, first_exchange):
+        active = working(t, period, workers)
+        works, grads, x = active >= 0, run.grads(x, active) + proximal * (x - z), x.copy()
+        x[works] += run.optimizer(grads[works], x[works], active[works])
+        if due := is_due(t + 1, np.max(period), first_exchange):
             z = z + server(z - q @ x, z, 0)
             x, workers = copies(z, num_sampled), participants(run.keys.schedule, num_sampled)
             if opt_states_at_joining == "reset":
                 run.optimizer.reset(workers)
-        yield q @ x, {"weights": q, "bits_sent": BITS * due}
+        yield q @ x, {"weights": q * works, "bits_sent": BITS * due}
+
+
+@compare(
+    TIMETABLE | {"opt_states_at_joining": "kept"},
+    {"period": (1, 3, 4, 2), "step_size": decaying},
+    UNEQUAL,
+)
+def test_normalized_averaging_sgd(
+    run, period, first_exchange=None, num_sampled=N, worker_weights=(1,) * N, opt_states_at_joining="reset"
+):
+    z, a = START, 0
+    x, workers = copies(z, num_sampled), participants(KEY, num_sampled)
+    for t in run:
+        q, active = shares(np.take(worker_weights, workers)), working(t, period, workers)
+        run.optimizer.schedule_steps[:] = t
+        x = x + run.updates(x, active)
+        a += (active >= 0) * run.alpha(t, True)  # for a constant gradient, all of Adam's updates are like its first
+        if due := is_due(t + 1, np.max(period), first_exchange):
+            z = z + (q @ a) * (q / a) @ (x - z)
+            x, workers, a = copies(z, num_sampled), participants(run.keys.schedule, num_sampled), 0
+            if opt_states_at_joining == "reset":
+                run.optimizer.reset(workers)
+        yield q @ x, {"weights": q * (active >= 0), "bits_sent": BITS * due}
 
 
 @compare(
     TIMETABLE | {"step_size": decaying},
     {"optimizer": ADAMW, "num_sampled": 3, "server_step_size": 0.7},
     {"optimizer": ADAMW, "follows_schedule": False, "period": 3},
+    UNEQUAL | {"opt_states_at_joining": "reset"},
 )
-def test_scaffold_sgd(run, period=8, first_exchange=None, num_sampled=N, server_step_size=1.0, follows_schedule=True):
-    z, q, length = START, np.zeros((N, D)), 0
+def test_scaffold_sgd(
+    run,
+    period=8,
+    first_exchange=None,
+    num_sampled=N,
+    worker_weights=(1,) * N,
+    opt_states_at_joining="kept",
+    server_step_size=1.0,
+    follows_schedule=True,
+):
+    z, q, p, length = START, np.zeros((N, D)), shares(worker_weights), 0
     x, workers = copies(z, num_sampled), participants(KEY, num_sampled)
     for t in run:
+        weights, active = shares(p[workers]), working(t, period, workers)
         run.optimizer.schedule_steps[:] = t
-        x = x + run.updates(x, workers) + run.alpha(t, follows_schedule) * (q[workers] - q.mean(0))
-        length += run.alpha(t, follows_schedule)
-        if due := is_due(t + 1, period, first_exchange):
-            q[workers] += (z - x) / length - q.mean(0)
-            z = z + server_step_size * (x.mean(0) - z)
+        alpha = (active >= 0)[:, None] * run.alpha(t, follows_schedule)
+        x = x + run.updates(x, active) + alpha * (q[workers] - p @ q)
+        length += alpha
+        if due := is_due(t + 1, np.max(period), first_exchange):
+            q[workers] += (z - x) / length - p @ q
+            z = z + server_step_size * (weights @ x - z)
             x, workers, length = copies(z, num_sampled), participants(run.keys.schedule, num_sampled), 0
-        yield x.mean(0), {"bits_sent": BITS * due}
+            if opt_states_at_joining == "reset":
+                run.optimizer.reset(workers)
+        yield weights @ x, {"weights": weights * (active >= 0), "bits_sent": BITS * due}
 
 
 @compare(
