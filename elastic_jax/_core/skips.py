@@ -111,15 +111,19 @@ def guard(init: Any, step: Any, global_params: Callable[[PyTree], PyTree], name:
         if not opt_states.has_masks(trial_state):
             return step
 
+    read_keywords = keywords.keys() & getattr(global_params, "keywords", ())
+
     @functools.wraps(step.func)
     def guarded(key: Array, state: PyTree, data: PyTree, **keywords: Any) -> tuple[PyTree, Any]:
         bound = partial(step.func, **keywords)
         if trial_state is None and _zeroes_nans(state) and _keeps_gradients(bound, key, state, data):
             raise ValueError(_KEEPS_NANS.format(name))
-        are_unread = opt_states.find_fixed_leaves(keywords["optimizer"], jax.eval_shape(global_params, state)).unread
+        # the caller may have bound another optimiser than `build` did
+        read = partial(global_params, **{name: keywords[name] for name in read_keywords})
+        are_unread = opt_states.find_fixed_leaves(keywords["optimizer"], jax.eval_shape(read, state)).unread
         if any(are_unread) and not all(are_unread) and _keeps_gradients(bound, key, state, data):
             bound = partial(bound, oracle=partial(_without_unread, are_unread, keywords["oracle"]))
-        return _step_or_skip(bound, global_params, key, state, data)
+        return _step_or_skip(bound, read, key, state, data)
 
     guarded.__qualname__ = getattr(step.func, "__qualname__", type(step.func).__qualname__)  # run folders record it
     return partial(guarded, **keywords)

@@ -27,12 +27,13 @@ def optimizers(algorithm: Algorithm) -> dict[str, Optimizer]:
 
 
 def rebind(algorithm: Algorithm, **changes: Any) -> Algorithm:
-    """Return the algorithm with new values for arguments that are bound to its `init` and `step`."""
+    """Return the algorithm with new values for arguments that are bound to its functions."""
 
     def change(function: Any) -> Any:
         return partial(function, **{name: changes[name] for name in changes.keys() & getattr(function, "keywords", ())})
 
-    return algorithm._replace(init=change(algorithm.init), step=change(algorithm.step))
+    init, step, global_params = map(change, (algorithm.init, algorithm.step, algorithm.global_params))
+    return algorithm._replace(init=init, step=step, global_params=global_params)
 
 
 def accept_dicts(algorithm: Algorithm, zeros: PyTree) -> Algorithm:

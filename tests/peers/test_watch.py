@@ -367,7 +367,7 @@ def test_a_restart_from_a_checkpoint_continues_the_recording(tmp_path, is_killed
                     checkpoints = copy.deepcopy(
                         [(net.state_dict(), each.state_dict()) for net, each in zip(nets, optimizers, strict=True)]
                     )
-    assert ["kept as rank" in str(each.message) for each in caught] == [True, True]
+    assert not caught
     text = describe(tmp_path)
     assert f"17 steps, 4 tensors.\nParameters: {EVERY_4}" in text
     assert "restarted before step 8" in text

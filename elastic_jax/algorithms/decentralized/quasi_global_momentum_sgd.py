@@ -88,14 +88,14 @@ def step(
     ahead = duals.times(alpha, stacked.scale(-momentum, state.momenta))
     if nesterov:
         ahead = stacked.scale(momentum, stacked.add(ahead, updates))
-    y = stacked.add(views, stacked.add(ahead, updates))
+    y = stacked.add(stacked.wide(views), stacked.add(ahead, updates))
 
-    # communicate: x = W y
-    x = topologies.mix(topology, y)
+    # communicate: x_{t+1} - x_t = W y - x_t, not yet rounded, since m would amplify the rounding of half precision
+    moves = stacked.subtract(topologies.mix(topology, y), views)
 
     # apply: m = β m + (1 - β) (x_t - x_{t+1})/α
-    directions = duals.over(stacked.subtract(stacked.wide(views), x), alpha)
-    momenta = stacked.add(stacked.scale(momentum, state.momenta), stacked.scale(1 - momentum, directions))
+    x = stacked.add(views, moves)
+    momenta = stacked.add(stacked.scale(momentum, state.momenta), stacked.scale(momentum - 1, duals.over(moves, alpha)))
     messages = jnp.asarray(topologies.num_messages(topology), jnp.float32)
     return State(state.num_steps + 1, x, momenta, opt_states), base.info(
         workers=workers,
