@@ -94,6 +94,14 @@ COMMANDS = {
     "all entries": f"train --algorithm local_sgd {SMALL} --prove --all-entries",
     "prepared table": f"train --algorithm ddp {TABLE} --prepare --drop b",
     "sweep of a prepared table": f"sweep --algorithm ddp {TABLE} --prepare --drop b --over batch_size=1,2",
+    "local epochs": (
+        f"train --algorithm fednova {TABLE} --set local_epochs=1 --measure worst_worker_accuracy "
+        "--measure-last-epochs 100"
+    ),
+    "sweep with cells": (
+        f"sweep --algorithm ddp,gossip_sgd {TABLE} --over batch_size=1,2 --cell ddp@batch_size=2:step_size=0.05 "
+        "--measure worst_worker_accuracy --measure-last-epochs 100"
+    ),
 }
 """{folder: the command, without `--num-steps` and `--run-dir`}."""
 OWN_PROBLEM = """

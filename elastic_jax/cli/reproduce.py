@@ -10,7 +10,7 @@ import difflib
 import fnmatch
 import warnings
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
@@ -44,6 +44,11 @@ class Reproduce(Engine, Distributed):
     """Run every registered variant instead of one for each family.
 
     Only some experiments offer this choice.
+    """
+    algorithm: Annotated[tuple[str, ...], tyro.conf.arg(metavar="VARIANT ...")] = field(default=(), kw_only=True)
+    """Add a row to the table of niid_bench or relay_sgd, for a variant or a file such as ./my_sgd.py.
+
+    Its step size is tuned as the authors tuned theirs. The folder's other rows are not trained again.
     """
     run_dir: Path | None = None
     """Folder for the results; default runs/NAME-SIZE, followed by what --set changes.
@@ -122,9 +127,8 @@ class Reproduce(Engine, Distributed):
         with registry.bundled_package("experiments") as experiments:
             from experiments.parts import answer, jobs, listing, settings
 
-            is_run = any(
-                (self.size, self.smoke, self.all, self.run_dir, self.dry_run, self.set, self.status, self.only)
-            )
+            is_run = any((self.size, self.smoke, self.all, self.algorithm, self.run_dir, self.set))
+            is_run |= any((self.dry_run, self.status, self.only))
             if is_run and (self.list or not self.name):
                 problem = "--list runs nothing" if self.list else "the experiment is missing"
                 raise ValueError(
@@ -145,6 +149,8 @@ class Reproduce(Engine, Distributed):
                 if not hasattr(config, "is_complete"):
                     raise ValueError(f"--all does not apply: {name} has no choice of variants")
                 config = dataclasses.replace(config, is_complete=True)
+            if self.algorithm and not hasattr(module, "table_rows"):
+                raise ValueError(f"--algorithm does not apply to {name}; it adds a row to niid_bench or relay_sgd")
             unchanged = config
             config = settings.changed(config, self.set)
             if name != self.name:
@@ -153,7 +159,7 @@ class Reproduce(Engine, Distributed):
                 print(answer.as_changed(changes, size))
 
             patterns = () if self.status else self.only or ("*",)
-            options = jobs.assigned(jobs.options, jobs.Options(patterns, minutes, self.seed_strategy))
+            options = jobs.assigned(jobs.options, jobs.Options(patterns, minutes, self.seed_strategy, self.algorithm))
             if self.dry_run:
                 from elastic_jax import dry_run, processes
 

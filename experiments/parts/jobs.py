@@ -46,6 +46,8 @@ class Options(NamedTuple):
     """Patterns for the names of the pieces to compute. If there are none, the folder is only read."""
     checkpoint_minutes: float = 10.0
     seed_strategy: str = "auto"
+    algorithms: Sequence[str] = ()
+    """Variants that get a row in a published table. The folder keeps their pieces beside the others."""
 
 
 class Pending(Exception):  # noqa: N818  (it is not an error)
@@ -206,7 +208,7 @@ def run_options() -> dict[str, Any]:
     if work is None:
         return {}
     work.num_runs += 1
-    _, minutes, strategy = options.get()
+    minutes, strategy = options.get().checkpoint_minutes, options.get().seed_strategy
     folder = work.folder / str(work.num_runs)
     if any(path.name.isdecimal() for path in folder.glob("checkpoints/*")):
         strategy = "auto"  # that of the checkpoint

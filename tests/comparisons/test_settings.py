@@ -37,14 +37,23 @@ SHOWN = {
     "own_starts": ("", {"own_starts": "True"}),
     "measure_every": ("2", {"measure_every": "2"}),
     "measure": ("grad_norm_sq", {"measure": "grad_norm_sq"}),
+    "measure_last_epochs": ("1 --measure test_accuracy", {"measure_last_epochs": "1", "measure": "test_accuracy"}),
     "prove": ("", {"prove": "True"}),
     "num_devices": ("1", {"num_devices": "1"}),
     "devices_per_worker": ("2 --num-devices 4", {"devices_per_worker": "2", "num_devices": "4"}),
 }
 """{flag: (another value than that of `BASE`, the settings that are then shown)}."""
-SHOWN_OTHERWISE = {"root", "num_steps"}
+SHOWN_OTHERWISE = {"root", "num_steps", "num_rounds"}
 WITHOUT_EFFECT = {
-    *("run_dir", "json", "checkpoint_every", "on_change", "details", "all_entries"),  # what is saved and reported
+    *(
+        "run_dir",
+        "json",
+        "checkpoint_every",
+        "on_change",
+        "details",
+        "all_entries",
+        "tensorboard",
+    ),  # what is saved and reported
     *("dry_run", "accelerator"),  # there is no run
     *("no_engine", "seed_strategy", "distributed", "coordinator", "num_processes", "process"),  # only rounding changes
 }

@@ -22,7 +22,7 @@ MAY_BE_CUT = {
     "steps": r"num_(\w+_)?steps|search_steps|(num_|pilot_)?epochs|(num_)?(gradients|rounds)|horizon"
     r"|num_(updates|slow_grads|points|times)|parallel_time|warm_up|batches|copies|(fast|slow)_seconds",
     "widths": r"channels|(hidden_)?widths?|num_heads|dim|num_subwords",
-    "seeds": r"num_(\w+_)?(seeds|splits)",
+    "seeds": r"num_(\w+_)?(seeds|splits)|^seeds",
     "examples": r"num_(examples|train|test|validation)|batch_size|length",
 }
 CNN = "channels=2,2,2 num_examples=256 num_test=32 batch_size=1"
@@ -55,11 +55,13 @@ CUTS = {
     "local_against_gossip": f"{CNN} num_steps=1920 network.num_steps=120",
     "local_gd_floors": "num_steps=640",
     "low_communication_training": f"{TEXT} num_steps=60 num_points=4",
+    "niid_bench": "num_examples=400 num_test=64 batch_size=16 epochs=1 num_rounds=2",
     "outer_error_memory": f"{TEXT} num_steps=60 num_points=4",
     "outer_momentum": "channels=1,1,1 num_examples=256 num_test=16 batch_size=1 num_steps=100",
     "pipeline_delay": TEXT.replace("batch_size=1", "batch_size=8 num_steps=60"),  # its claims divide by what is learnt
     "proxskip_rounds": "num_steps=1000",
     "quantised_swarm": f"{RESNET} epochs=0.4 num_points=4",
+    "relay_sgd": "channels=2,2,2,2,2 num_examples=1600 num_test=16 batch_size=32 epochs=2",
     "run_time_by_period": "",
     "slow_and_stale_time": "gradients=40 warm_up=4 rounds=200 num_updates=100",
     "speed_up_in_n": "num_steps=100",

@@ -34,6 +34,7 @@ WITHOUT_EFFECT = {
     "on-change",
     "tensorboard",
     "mean-of-last",
+    "num-rounds",  # a folder records the steps that it stands for
     "log",
     "style",
     "font",

@@ -28,6 +28,7 @@ def test_every_argument_of_a_variant_is_tried():
     for name, module in by_statements.items():
         assert f'"{name}": ' in inspect.getsource(module)
     common = {"oracle", "num_workers", "step_size", "optimizer", *by_statements}  # the theory is about plain SGD
+    common.add("local_epochs")  # it needs shards; to the theory, it is a `period` for each worker
     untried = [
         f"{variant}: {name}"
         for variant, module in algorithms.variants().items()

@@ -78,9 +78,9 @@ def count_different(*run_dirs: Path) -> int:
     return sum(int(np.sum(np.asarray(a).view(np.uint32) != np.asarray(b).view(np.uint32))) for a, b in pairs)
 
 
-def reproduce(name: str, size: str, seconds: float) -> Iterator[Finding]:
+def reproduce(name: str, size: str, seconds: float, flags: str = "") -> Iterator[Finding]:
     """Run an experiment alone on the machine, for at most `seconds`, and keep its results."""
-    words = f"reproduce {name} --size {size}"
+    words = f"reproduce {name} --size {size} {flags}".strip()
     with tempfile.TemporaryDirectory() as folder:
         with job.alone(seconds):
             start = time.perf_counter()
