@@ -31,8 +31,8 @@ from experiments.parts.judging import Claim, above, claim, listed
 from experiments.parts.table_rows import Row
 
 QUESTION = question_of(__doc__)
-ANSWER = "No run is stored yet."
-CAPTION = "Hollow markers are published values, if the set-up is the published one."
+ANSWER = "On a small MLP, RelaySGD stays within about a point of all-reduce on every split. Gossip loses up to 12."
+CAPTION = "The momentum of gossip is quasi-global. Published values, if there are any, are hollow markers."
 
 RELAY = str(Path(__file__).parent / "variants" / "relay_sgd.py")
 PLAIN = {
@@ -121,6 +121,14 @@ def split_order(labels: np.ndarray, num_workers: int, alpha: float | None, seed:
     return np.concatenate([of_group(first) for first in range(0, num_workers, GROUP)])
 
 
+def shards_of(problem: base.Problem, labels: np.ndarray, alphas: Sequence[float | None], seed: int) -> base.PyTree:
+    """Return the problem's examples once for each α, as len(alphas) · n shards."""
+    orders = [split_order(labels, problem.num_workers, alpha, seed) for alpha in alphas]
+    rows = np.reshape(orders, (len(alphas) * problem.num_workers, -1))
+    examples = jax.tree.map(lambda leaf: leaf.reshape(-1, *leaf.shape[2:])[rows], problem.data.examples)
+    return problem.data._replace(examples=examples, sizes=jnp.tile(problem.data.sizes, len(alphas)))
+
+
 def schedule(step_size: Any, num_updates: int) -> optax.Schedule:
     """Return the warm-up and the two decays."""
 
@@ -195,12 +203,7 @@ def measure(config: Config, run_dir: Path) -> Results:
         batches = cache(lambda: batches_of(config, row, loaded()[0]))
 
         def train(seed: int, lanes: Sequence[tuple[int, float]]) -> record.Arrays:
-            problem, labels = loaded()
-            orders = np.concatenate([split_order(labels, n, alpha, seed) for alpha in alphas]).reshape(
-                len(alphas) * n, -1
-            )
-            examples = jax.tree.map(lambda leaf: leaf.reshape(-1, *leaf.shape[2:])[orders], problem.data.examples)
-            shards = problem.data._replace(examples=examples, sizes=jnp.tile(problem.data.sizes, len(alphas)))
+            shards = shards_of(*loaded(), alphas, seed)
             points = [{"step_size": size, "first_shard": float(column * n)} for column, size in lanes]
             curves = batches().train(points, shards, seed)["accuracy"]
             return {"accuracy": curves[:, -NUM_LAST:].mean(axis=1), "step_size": np.array([size for _, size in lanes])}

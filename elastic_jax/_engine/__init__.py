@@ -16,7 +16,7 @@ With the engine, a run:
 
 - draws from an unrolled form of JAX's generator, and samples clients without sorting
   them all;
-- rewrites convolutions on the CPU, and chooses how the workers' gradients are
+- rewrites convolutions and pooling on the CPU, and chooses how the workers' gradients are
   evaluated;
 - gives layers other forms on a GPU, as the table in `choices` says;
 - compiles one kernel for all leaves of a shape;

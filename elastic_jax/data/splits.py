@@ -194,7 +194,7 @@ def partition(
     each label.
 
     Source of "dirichlet_balanced" and k classes: NIID-Bench, arXiv:2102.02079 (second hand); RelaySGD,
-    arXiv:2110.04175 (recalled), uses it too.
+    arXiv:2110.04175 (second hand), uses it too.
 
     Source of "dirichlet_equal": Hsu, Qi, Brown, 2019, arXiv:1909.06335 (second hand). Their
     α is c times ours.

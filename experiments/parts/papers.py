@@ -491,6 +491,25 @@ PAPERS = (
             _pipeline_row("Muon tolerates more delay than Adam", "^τ = .*published"),
         ),
     ),
+    Paper(
+        "NIID-Bench",
+        "https://arxiv.org/abs/2102.02079",
+        "second hand",
+        "[One command](published_tables.md) makes its table, but we have stored no run yet.",
+        (Row("Table 3: four methods on unequal labels", "niid_bench", "published", size="published"),),
+        authors="Diao",
+    ),
+    Paper(
+        "RelaySGD",
+        "https://arxiv.org/abs/2110.04175",
+        "second hand",
+        "On a small MLP, its worst worker is far ahead of gossip's if the data differ much.",
+        (
+            Adapted("Unequal data hurt RelaySGD less than gossip", "relay_sgd", "RelaySGD is above", SMALL),
+            Row("Table 2: VGG-11 on CIFAR-10", set_up="it is size `paper` of `relay_sgd`, which needs an accelerator"),
+        ),
+        authors="Vogels",
+    ),
 )
 
 Answers = Mapping[str, Mapping[str, Any]]
@@ -575,8 +594,8 @@ def _section(paper: Paper, answers: Answers) -> str:
 
 def line(row: Row, answers: Answers) -> tuple[str, ...]:
     """Make a line of the table: name, status, outcome, set-up and experiment."""
-    if not row.experiment:
-        return row.name, row.status, "–", row.set_up, "–"
+    if row.experiment not in answers:
+        return row.name, "not run", "–", row.set_up, f"`{row.experiment}`" if row.experiment else "–"
     claims = answers[row.experiment]["claims"]
     verdicts = [judging.verdict(claim) for claim in matching(claims, row.sign)]
     agreements = [judging.verdict({**claim, "holds": is_of_our_size(claim)}) for claim in matching(claims, row.size)]

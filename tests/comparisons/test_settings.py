@@ -37,7 +37,7 @@ SHOWN = {
     "own_starts": ("", {"own_starts": "True"}),
     "measure_every": ("2", {"measure_every": "2"}),
     "measure": ("grad_norm_sq", {"measure": "grad_norm_sq"}),
-    "measure_last_epochs": ("1 --measure test_accuracy", {"measure_last_epochs": "1", "measure": "test_accuracy"}),
+    "measure_last_epochs": ("1 --measure grad_norm_sq", {"measure_last_epochs": "1", "measure": "grad_norm_sq"}),
     "prove": ("", {"prove": "True"}),
     "num_devices": ("1", {"num_devices": "1"}),
     "devices_per_worker": ("2 --num-devices 4", {"devices_per_worker": "2", "num_devices": "4"}),

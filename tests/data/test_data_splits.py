@@ -444,3 +444,13 @@ def test_the_split_of_fedavg_gives_each_client_two_parts_of_one_class_each():
     counts = [tuple(np.unique(labels[part], return_counts=True)[1]) for part in parts]
     assert set(counts) == {(30, 30), (60,)}
     assert counts.count((30, 30)) > 80
+
+
+@pytest.mark.parametrize(("split", "k"), [("1_class", 1), ("2_classes", 2), ("3_classes", 3)])
+def test_each_worker_has_k_classes_and_its_owners_share_a_class_equally(split, k):
+    labels = np.arange(1200) % 10
+    parts = data.partition(1200, num_workers=12, split=split, labels=labels, seed=1)
+    counts = np.stack([np.bincount(labels[part], minlength=10) for part in parts])
+    assert sorted(np.concatenate(parts)) == list(range(1200))
+    assert (np.count_nonzero(counts, axis=1) == k).all()
+    assert all(np.ptp(column[column > 0]) <= 1 for column in counts.T)

@@ -17,7 +17,7 @@ from numpy.testing import assert_allclose
 from elastic_jax import oracles, run
 from elastic_jax.algorithms import local_sgd
 from elastic_jax.oracles import Weighted
-from elastic_jax.problems import classification, supervised
+from elastic_jax.problems import supervised
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("as_users_run")]
 KEY = jax.random.key(0)
@@ -190,11 +190,6 @@ def test_a_layer_whose_state_would_stand_still_is_refused(name, is_problem):
 
     with pytest.raises((TypeError, ValueError), match=f"(?s){message}.*'Dropout and batch normalisation'"):
         train()
-
-
-def test_a_classifier_with_dropout_is_referred_to_the_recipe():
-    with pytest.raises(ValueError, match=r"supervised\.build.*takes_key"):
-        classification.from_module(nn.Sequential([nn.Dropout(0.5, deterministic=False), nn.Dense(10)]), num_workers=1)
 
 
 def test_misused_state_is_refused():

@@ -20,7 +20,7 @@ RESUMED = {
     "language model": "--problem language_model",
 }
 """{model: its flags}. The gradients of filters and of embeddings may be summed in any order on a GPU."""
-KEPT = ("answer.json", "table.md", "figure.png", "points.csv")
+KEPT = ("answer.json", "table.md", "table.tex", "figure.png", "points.csv")
 """Files of an experiment that go into the archive."""
 
 
