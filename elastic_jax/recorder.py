@@ -8,11 +8,13 @@ This file needs only NumPy, so you can copy it into a job that does not have JAX
 
 Each rank writes one file: lines of JSON, each followed by its rows of raw numbers. The
 first line is the header. A line with `tensors` lists the sampled entries that the rows
-of the later lines of its `kind` have.
+of the later lines of its `kind` have. Checksums and times let a reader leave out what a
+crash or another job has written.
 """
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import functools
 import hashlib
@@ -20,27 +22,40 @@ import itertools
 import json
 import math
 import sys
+import time
+import uuid
 import warnings
 import weakref
 import zlib
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, BinaryIO
 
 import numpy as np
 
 _Tensors = dict[str, Any]
-_WRITERS: weakref.WeakValueDictionary[Path, Recorder] = weakref.WeakValueDictionary()
+_Event = tuple[Callable[..., None], dict[str, Any]]
+"""A method of `_Steps`, and its arguments."""
 _WATCHERS: weakref.WeakValueDictionary[Path, _Watcher] = weakref.WeakValueDictionary()
 _OWNERS: weakref.WeakValueDictionary[int, _Watcher] = weakref.WeakValueDictionary()
 """{the id of a module whose buffers are sampled before its forward pass: its watcher}."""
+_UNFINISHED: set[_Watcher] = set()
+"""The watchers whose last steps are not written yet. They must outlive their models."""
+_FLATTENED = {
+    "_fsdp_flattened": "FSDP1",
+    "_is_flat_param": "FSDP1",
+    "_hp_mapping": "DeepSpeed's ZeRO",
+    "ds_id": "DeepSpeed's ZeRO",
+}
+"""{an attribute that a library sets on parameters: the library}. The flat parts of its ranks look like workers."""
 
 
 class Recorder:
     """A recorder of one worker, or of the server of a federated job.
 
-    Each step is appended to the worker's file at once, so a job that is killed keeps
-    what it has recorded. The recorder makes no collective call. If it cannot read a
+    Each step is appended to the worker's file at once, or as soon as it has arrived from a GPU,
+    so a job that is killed keeps what it has recorded. The recorder makes no collective call. If it cannot read a
     tensor or write its file, it warns, and the job continues.
 
     Args:
@@ -63,7 +78,7 @@ class Recorder:
             raise ValueError(f"num_entries = {num_entries}; it must be at least 1, or None for all")
         self._path = Path(folder).expanduser().absolute() / f"rank{rank}.rec"
         self._num_entries = num_entries
-        self._header: dict[str, Any] = {"format": 2, "rank": int(rank), "num_workers": int(num_workers)}
+        self._header = {"format": 3, "rank": int(rank), "num_workers": int(num_workers), "id": uuid.uuid4().hex}
         self._layouts: dict[str, Any] = {}
         self._num_steps = 0
         self._has_file = False
@@ -82,12 +97,16 @@ class Recorder:
         which gets `model` and `optimizer`.
 
         An exchange may be in the loop, in a hook of the optimiser, in a wrapper, or
-        around `super().step()`. If one `step` both computes the update and exchanges,
-        only the steps in which workers become equal are seen.
+        around `super().step()`. If a `step` of your own both computes the update and exchanges,
+        the exchange is found only if the update is that of plain SGD. Otherwise use `record_step`.
 
         Under FSDP2, give each process its own `rank`, and the number of processes as
         `num_workers`. Ranks with different shards count as one worker; how they reduce
-        their gradients is not seen.
+        their gradients is not seen. Under FSDP1, DeepSpeed's ZeRO or the capture of a CUDA
+        graph, the recording stops with a warning.
+
+        On a GPU, each step after the first makes one copy to the host, and does not wait for it.
+        The last steps are written when Python exits.
 
         Args:
             model: a `torch.nn.Module`, with or without DDP or FSDP2 around it.
@@ -98,6 +117,7 @@ class Recorder:
         with self._stop_on_error():
             if not hasattr(model, "named_parameters"):
                 raise TypeError(f"model is a {type(model).__name__}; it must be a torch.nn.Module, or use record_step")
+            _refuse_flattened(model.parameters())
             if earlier := _WATCHERS.get(self._path):
                 earlier.remove_hooks()
             optimizers = optimizer if isinstance(optimizer, list | tuple) else [optimizer]
@@ -246,9 +266,10 @@ class Recorder:
             listed = {name: each | {"entries": self._places(name, each["shape"])} for name, each in tensors.items()}
             content = _as_line({"kind": kind, "dtype": dtype, "tensors": listed})
             self._layouts[kind] = tensors
-        numbers = np.array(rows, dtype)
+        numbers = np.array(rows, dtype).tobytes()
         marks = [self._fingerprint(tensors, row) for row in rows[: 1 if kind == "grads" else 2]]
-        self._append(content + _as_line({"kind": kind, "rows": len(rows), "marks": marks, **notes}) + numbers.tobytes())
+        line = {"kind": kind, "rows": len(rows), "marks": marks, "crc": zlib.crc32(numbers), "time": time.time()}
+        self._append(content + _as_line(line | notes) + numbers)
 
     def _fingerprint(self, tensors: dict[str, Any], row: np.ndarray) -> str:
         """Return a hash of the parameters, by which `check` lines up ranks, and a restart with the job before it."""
@@ -261,55 +282,72 @@ class Recorder:
 
     def _append(self, content: bytes) -> None:
         if not self._has_file:
-            self._keep_earlier_file()
-            content = _as_line(self._header) + content
-        with self._path.open("ab") as file:
+            if self._path.exists():
+                self._path.rename(f"{self._path}.{1 + max(self._list_earlier_files(), default=0)}")
+            with self._path.open("xb") as file:
+                file.write(_as_line(self._header))
+            self._has_file = True
+        with self._open_own_file() as file:
+            file.seek(0, 2)
             file.write(content)
-        self._has_file = True
 
-    def _keep_earlier_file(self) -> None:
-        """Rename the file of an earlier job. A recorder that still writes it follows."""
-        earlier = _WRITERS.get(self._path)
-        _WRITERS[self._path] = self
-        if not self._path.exists():
-            return
-        suffixes = (path.suffix[1:] for path in self._path.parent.glob(f"{self._path.name}.*"))
-        number = 1 + max((int(suffix) for suffix in suffixes if suffix.isdecimal()), default=0)
-        kept = self._path.rename(f"{self._path}.{number}")
-        if earlier:
-            earlier._path = kept
+    def _list_earlier_files(self) -> dict[int, Path]:
+        paths = self._path.parent.glob(f"{self._path.name}.*")
+        return {int(path.suffix[1:]): path for path in paths if path.suffix[1:].isdecimal()}
+
+    def _open_own_file(self) -> BinaryIO:
+        """Open the file with this recorder's header, which a later job may have renamed."""
+
+        def candidates() -> Iterator[Path]:
+            yield self._path
+            yield from self._list_earlier_files().values()
+
+        for path in candidates():
+            with contextlib.suppress(FileNotFoundError):
+                file = path.open("r+b")
+                if file.readline() == _as_line(self._header):
+                    return file
+                file.close()
+        raise FileNotFoundError(2, "its file has been removed", str(self._path))
 
 
 class _Watcher:
-    """The hooks on a PyTorch model and its optimisers, and what they have sampled since the last step."""
+    """The hooks on a PyTorch model and its optimisers.
+
+    They only take samples, which stay on the device until the step ends. `_Steps` then reads them on the host.
+    """
 
     def __init__(self, recorder: Recorder, model: Any, optimizers: list[Any]) -> None:
         self.recorder = recorder
+        self.sample = recorder._sample
         self.model = model
         self.optimizers = optimizers
         self.torch = sys.modules["torch"]
         self.handles: list[Any] = []
-        self.grad_hooks: dict[str, tuple[Any, Any]] = {}
-        """{name: (the parameter, the handle of its hook)}."""
+        self.grad_hooks: dict[str, tuple[Any, list[Any]]] = {}
+        """{name: (the parameter, the handles of its hooks)}."""
         self.pre_hooks: list[tuple[Any, int]] = []
         self.is_removed = False
+        self.has_stepped = False
         self.watches_forward = False
         self.paths: dict[int, str] = {}
         """{the id of a module with float buffers: its name}."""
-        self.first_notes: dict[str, Any] | None = None
+        self.events: list[_Event] = []
+        self.copies: deque[_Copy] = deque()
         self.begin_step()
         self.list_tensors()
-        self.last_params = np.empty(0)
-        self.last_buffers = _join(recorder._sample(self.buffers).values())
+        self.steps = _Steps(recorder, len(optimizers), _join(self.sample(self.buffers).values()))
 
         for optimizer in optimizers:
-            before, after = (self.torch.compiler.disable(self.guard(hook)) for hook in (self.enter, self.leave))
+            before, after, inner = (
+                self.torch.compiler.disable(self.guard(hook)) for hook in (self.enter, self.leave, self.enter_inherited)
+            )
             pre_hook, post_hook = optimizer.register_step_pre_hook(before), optimizer.register_step_post_hook(after)
             self.handles += [pre_hook, post_hook, optimizer.register_state_dict_pre_hook(self.guard(self.mark_save))]
             # Other hooks may exchange, as torchft's do, so ours must be the closest to the step.
             post_hook.hooks_dict_ref().move_to_end(post_hook.id, last=False)
             self.pre_hooks.append((pre_hook.hooks_dict_ref(), pre_hook.id))
-            _hook_inherited_step(optimizer, before, after)
+            _hook_inherited_step(optimizer, inner, after)
 
     def guard(self, hook: Callable[..., None]) -> Callable[..., None]:
         """Return a hook that neither raises nor changes what PyTorch passes on."""
@@ -317,14 +355,230 @@ class _Watcher:
         def guarded(*args: Any) -> None:
             if not (self.is_removed or self.recorder._is_stopped):
                 with self.recorder._stop_on_error():
+                    if self.torch.cuda.is_initialized() and self.torch.cuda.is_current_stream_capturing():
+                        raise RuntimeError("a CUDA graph is being captured, and its replays call no hooks")
                     hook(*args)
 
         return self.torch.utils.hooks.unserializable_hook(guarded)
 
     def remove_hooks(self) -> None:
+        self.finish()
         self.is_removed = True
-        for handle in [*self.handles, *(handle for _, handle in self.grad_hooks.values())]:
+        for handle in itertools.chain(self.handles, *(handles for _, handles in self.grad_hooks.values())):
             handle.remove()
+
+    def begin_step(self) -> None:
+        self.with_grads: dict[str, None] = {}
+        """The parameters whose gradients backward has computed, in that order."""
+        self.last_shard: tuple[str, Any, int] | None = None
+        """Under FSDP2, the first parameter with a gradient, a weak reference to that, and its version."""
+        self.entered: set[int] = set()
+        self.left: set[int] = set()
+        self.has_closure = False
+
+    def note(self, handler: Callable[..., None], **arguments: Any) -> None:
+        """Have a method of `_Steps` called with these arguments, once their samples are on the host."""
+        self.events.append((handler, arguments))
+
+    def send(self, *, waits: bool) -> None:
+        """Start the copy of the samples so far, and pass on those that have arrived."""
+        self.copies.append(_Copy(self.events))
+        self.events = []
+        while self.copies and (waits or self.copies[0].has_arrived()):
+            for handler, arguments in self.copies.popleft().read():
+                handler(self.steps, **arguments)
+        (_UNFINISHED.add if self.copies else _UNFINISHED.discard)(self)
+        if self.steps.have_changed_buffers:
+            self.watch_forward()
+
+    def finish(self) -> None:
+        self.guard(lambda: self.send(waits=True))()
+
+    def list_tensors(self) -> None:
+        """Find the tensors again, since a job may replace, add or unfreeze some at any time."""
+        self.params = {name: each for name, each in self.model.named_parameters() if _is_float(each)}
+        self.buffers = {name: each for name, each in self.model.named_buffers() if _is_float(each)}
+        names = {id(param): name for name, param in self.params.items()}
+        self.held: dict[int, _Tensors] = {}
+        for number, optimizer in enumerate(self.optimizers):
+            listed = enumerate(param for param in _list_params(optimizer) if _is_float(param))
+            held = {names.get(id(param), f"optimizer{number}/{place}"): param for place, param in listed}
+            self.held[id(optimizer)] = held
+            self.params |= held
+        _refuse_flattened(self.params.values())
+
+        for name, param in self.params.items():
+            hooked, handles = self.grad_hooks.get(name, (None, []))
+            if hooked is not param and param.is_leaf and not param.is_inference():
+                for handle in handles:
+                    handle.remove()
+                is_trained = param.requires_grad  # PyTorch takes no hook on a frozen tensor, but keeps one
+                handles = [param.requires_grad_().register_hook(self.guard(functools.partial(self.see_grad, name)))]
+                if hasattr(param, "device_mesh"):
+                    see_shard = self.guard(functools.partial(self.see_shard, name))
+                    handles.append(param.register_post_accumulate_grad_hook(see_shard))
+                self.grad_hooks[name] = (param.requires_grad_(is_trained), handles)
+
+        held_names = {name for params in self.held.values() for name in params}
+        roles = dict.fromkeys(self.params.keys() - held_names, "unheld") | dict.fromkeys(self.buffers, "buffer")
+        described = _describe(self.params | self.buffers)
+        tensors = {name: each | {"role": roles[name]} if name in roles else each for name, each in described.items()}
+        self.note(_Steps.set_tensors, tensors=tensors)
+
+    def see_grad(self, name: str, grad: Any) -> None:
+        """Sample a gradient as backward computes it, and `.grad` before that is added. DDP averages `.grad` later."""
+        if grad is None:
+            return
+        kept = self.grad_hooks[name][0].grad
+        if name in self.with_grads and kept is None and not self.entered:
+            self.with_grads = {}
+        is_first = name == next(iter(self.with_grads), name)
+        self.with_grads[name] = None
+        values = self.sample(self.params | self.buffers) if is_first else {}
+        self.note(
+            _Steps.see_grad, name=name, grad=self.sample({name: grad}), kept=self.sample({name: kept}), values=values
+        )
+        if is_first:
+            for hooks, key in self.pre_hooks:
+                hooks.move_to_end(key)
+            self.sample_after_backward()
+        self.has_closure = bool(self.entered - self.left)
+
+    def see_shard(self, name: str, param: Any) -> None:
+        """Note a backward pass under FSDP2, which sets `.grad` itself, and does not call `see_grad`."""
+        first, last_grad, version = self.last_shard or (name, None, 0)
+        if self.with_grads or name != first:
+            return
+        # FSDP2 accumulates into the local tensor, so only the job changes the version of the whole.
+        is_cleared = last_grad is not None and (last_grad() is not param.grad or version != param.grad._version)
+        self.note(_Steps.begin_backward, is_cleared=is_cleared, values=self.sample(self.params | self.buffers))
+        self.last_shard = name, weakref.ref(param.grad), param.grad._version
+        self.sample_after_backward()
+
+    def sample_after_backward(self) -> None:
+        """Sample `.grad` before the job clips or unscales it. DDP's own callback runs between our two."""
+
+        def sample() -> None:
+            # Only an overflow tells a skipped first step from a trial, so until then all entries are read.
+            grads = (each.grad for each in self.params.values() if each.grad is not None and not self.has_stepped)
+            has_overflowed = not all(_local_part(grad)[0].to_dense().isfinite().all() for grad in grads)
+            self.note(_Steps.end_backward, grads=self.sample_grads(self.params), has_overflowed=has_overflowed)
+
+        with contextlib.suppress(AttributeError, RuntimeError):  # PyTorch does not promise this function
+            queue = self.torch.autograd.Variable._execution_engine.queue_callback
+            queue(self.guard(lambda: queue(self.guard(sample))))
+
+    def sample_grads(self, params: _Tensors) -> _Tensors:
+        return self.sample({name: param.grad for name, param in params.items()})
+
+    def sample_scaler(self, optimizer: Any) -> _Tensors:
+        """Return what a `GradScaler` hands to a fused optimiser, which unscales and skips by itself."""
+        return self.sample({name: getattr(optimizer, name, None) for name in ("grad_scale", "found_inf")})
+
+    def enter(self, optimizer: Any, *_: Any, is_inherited: bool = False) -> None:
+        if id(optimizer) in self.left:  # another optimiser has left this step out
+            self.begin_step()
+        if not self.entered:
+            self.list_tensors()
+        if not self.has_stepped:
+            custom = None if is_inherited else _name_custom(optimizer)
+            self.note(_Steps.see_optimizer, key=id(optimizer), prior_steps=_count_steps(optimizer), custom=custom)
+        self.note(
+            _Steps.enter,
+            key=id(optimizer),
+            values=self.sample(self.params | self.buffers),
+            grads=self.sample_grads(self.held[id(optimizer)]),
+            held=[*self.held[id(optimizer)]],
+            scaler=self.sample_scaler(optimizer),
+        )
+        self.entered.add(id(optimizer))
+
+    def enter_inherited(self, optimizer: Any) -> None:
+        self.enter(optimizer, is_inherited=True)
+
+    def leave(self, optimizer: Any, *_: Any) -> None:
+        if id(optimizer) not in self.entered - self.left:  # the step of a subclass, around the one that was recorded
+            return
+        held = self.held[id(optimizer)]
+        rates = (group["lr"] for group in optimizer.param_groups if group.get("lr") is not None)
+        self.note(
+            _Steps.leave,
+            key=id(optimizer),
+            values=self.sample(held | self.buffers),
+            grads=self.sample_grads(held) if self.has_closure else {},
+            step_sizes={place: _gather(rate, None) for place, rate in enumerate(rates)},
+        )
+        self.left.add(id(optimizer))
+        if len(self.left) == len(self.optimizers):
+            self.begin_step()
+        self.send(waits=not self.has_stepped)  # the first step says whether to watch the next forward pass
+        self.has_stepped |= not self.left
+
+    def watch_forward(self) -> None:
+        """Sample buffers before the forward pass changes them, as batch normalisation does."""
+        if not self.watches_forward:
+            self.watches_forward = True
+            _add_forward_hook()
+            for path, module in self.model.named_modules():
+                if any(map(_is_float, module.buffers(recurse=False))):
+                    self.paths[id(module)] = path
+                    _OWNERS[id(module)] = self
+
+    def see_forward(self, module: Any) -> None:
+        own = module.named_buffers(self.paths[id(module)], recurse=False)
+        self.note(_Steps.see_forward, buffers=self.sample({name: each for name, each in own if name in self.buffers}))
+
+    def mark_save(self, _: Any) -> None:
+        """Note the parameters of a checkpoint, from which a later job may restart."""
+        self.send(waits=True)
+        if self.recorder._has_file:
+            mark = self.recorder._fingerprint(_describe(self.params), _join(self.sample(self.params).values()))
+            self.recorder._append(_as_line({"kind": "checkpoint", "mark": mark}))
+
+
+class _Copy:
+    """Events whose samples are on their way to the host, in one copy from each device."""
+
+    def __init__(self, events: list[_Event]) -> None:
+        torch = sys.modules["torch"]
+        self.events = events
+        places: dict[Any, list[tuple[_Tensors, Any]]] = {}
+        for samples in (value for _, arguments in events for value in arguments.values() if isinstance(value, dict)):
+            for name in (name for name, sample in samples.items() if hasattr(sample, "detach")):
+                places.setdefault(samples[name].device, []).append((samples, name))
+        self.vectors, self.signals = [], []
+        for device, listed in places.items():
+            vector = torch.cat([samples[name] for samples, name in listed])
+            self.vectors.append((vector.to("cpu", non_blocking=vector.is_cuda), listed))
+            self.signals += [torch.cuda.current_stream(device).record_event()] if vector.is_cuda else []
+
+    def has_arrived(self) -> bool:
+        return all(signal.query() for signal in self.signals)
+
+    def read(self) -> list[_Event]:
+        """Return the events with NumPy's arrays in place of the samples, in float32 unless they are wider."""
+        for signal in self.signals:
+            signal.synchronize()
+        for vector, listed in self.vectors:
+            numbers, start = vector.double().numpy(), 0
+            for samples, name in listed:
+                size, dtype = len(samples[name]), np.float64 if samples[name].itemsize == 8 else np.float32
+                samples[name], start = numbers[start : start + size].astype(dtype), start + size
+        return self.events
+
+
+class _Steps:
+    """Turns what the hooks have sampled into the records of steps."""
+
+    def __init__(self, recorder: Recorder, num_optimizers: int, buffers: np.ndarray) -> None:
+        self.recorder = recorder
+        self.num_optimizers = num_optimizers
+        self.tensors: dict[str, Any] = {}
+        self.first_notes: dict[str, Any] = {}
+        self.custom: dict[int, str | None] = {}
+        self.last_params, self.last_buffers = np.empty(0), buffers
+        self.have_changed_buffers = False
+        self.begin_step()
 
     def begin_step(self) -> None:
         self.before: _Tensors = {}
@@ -341,126 +595,93 @@ class _Watcher:
         self.step_sizes: list[float] = []
         self.entered: set[int] = set()
         self.left: set[int] = set()
-        self.has_closure = False
         self.has_overflowed = False
+        self.stepped_tensors = self.tensors
 
-    def list_tensors(self) -> None:
-        """Find the tensors again, since a job may replace, add or unfreeze some at any time."""
-        self.params = {name: each for name, each in self.model.named_parameters() if _is_float(each)}
-        self.buffers = {name: each for name, each in self.model.named_buffers() if _is_float(each)}
-        names = {id(param): name for name, param in self.params.items()}
-        self.held: dict[int, _Tensors] = {}
-        for number, optimizer in enumerate(self.optimizers):
-            listed = enumerate(param for param in _list_params(optimizer) if _is_float(param))
-            held = {names.get(id(param), f"optimizer{number}/{place}"): param for place, param in listed}
-            self.held[id(optimizer)] = held
-            self.params |= held
+    def set_tensors(self, tensors: dict[str, Any]) -> None:
+        self.tensors = tensors
 
-        for name, param in self.params.items():
-            hooked, handle = self.grad_hooks.get(name, (None, None))
-            if hooked is not param and param.is_leaf and not param.is_inference():
-                if handle:
-                    handle.remove()
-                is_trained = param.requires_grad  # PyTorch takes no hook on a frozen tensor, but keeps one
-                handle = param.requires_grad_().register_hook(self.guard(functools.partial(self.see_grad, name)))
-                self.grad_hooks[name] = (param.requires_grad_(is_trained), handle)
+    def see_optimizer(self, key: int, prior_steps: int | None, custom: str | None) -> None:
+        self.custom[key] = custom
+        self.first_notes.setdefault("prior_steps", prior_steps)
+        self.first_notes["optimizer"] = next(filter(None, self.custom.values()), None)
 
-    def see_grad(self, name: str, grad: Any) -> None:
-        """Add a gradient, as backward computes it, to this rank's own. DDP averages `.grad` later."""
-        if grad is None:
-            return
-        param = self.grad_hooks[name][0]
-        is_first = name == next(iter(self.own), name)
-        kept = self.recorder._sample({name: param.grad}).get(name) if is_first or name not in self.own else None
-        is_zeroed = kept is not None and name in self.own and not kept.any() and self.own[name].any()
-        is_cleared = bool(is_zeroed) or (name in self.own and param.grad is None)
-        if is_cleared and not self.entered:
-            self.write_skipped_step()
-            is_first = True
-        if not self.own:
-            self.before_backward = self.recorder._sample(self.params | self.buffers)
-            for hooks, key in self.pre_hooks:
-                hooks.move_to_end(key)
-        if is_first:
-            self.since_backward = {}
-            self.sample_after_backward()
-        if name not in self.own and kept is not None:
-            self.leftovers[name] = kept
+    def see_forward(self, buffers: _Tensors) -> None:
+        self.before_forward = buffers | self.before_forward
+        self.since_backward = buffers | self.since_backward
 
+    def see_grad(self, name: str, grad: _Tensors, kept: _Tensors, values: _Tensors) -> None:
+        """Add a gradient to this rank's own. `kept` has `.grad`, and `values` all tensors if a pass begins."""
+        is_zeroed = bool(values and kept) and name in self.own and not kept[name].any() and self.own[name].any()
+        is_cleared = bool(is_zeroed) or (name in self.own and not kept)
+        if values:
+            self.begin_backward(is_cleared=is_cleared, values=values)
+        if name not in self.own:
+            self.leftovers |= kept
         earlier = None if is_cleared else self.own.get(name)
-        sample = self.recorder._sample({name: grad})[name]
-        self.own[name] = sample if earlier is None else earlier + sample
-        self.has_closure = bool(self.entered - self.left)
+        with np.errstate(all="ignore"):
+            self.own[name] = grad[name] if earlier is None else earlier + grad[name]
 
-    def sample_after_backward(self) -> None:
-        """Sample `.grad` before the job clips or unscales it. DDP's own callback runs between our two."""
+    def begin_backward(self, *, is_cleared: bool, values: _Tensors) -> None:
+        if is_cleared and self.before_backward and not self.entered:
+            self.write_skipped_step()
+        self.before_backward = self.before_backward or values
+        self.since_backward = {}
 
-        def sample() -> None:
-            self.after_backward = self.sample_grads(self.params)
-            if (
-                self.first_notes is None
-            ):  # only an overflow tells a skipped first step from a trial, so read all entries
-                grads = (
-                    _local_part(param.grad)[0].to_dense() for param in self.params.values() if param.grad is not None
-                )
-                self.has_overflowed = not all(grad.isfinite().all() for grad in grads)
+    def end_backward(self, grads: _Tensors, *, has_overflowed: bool) -> None:
+        self.after_backward, self.has_overflowed = grads, has_overflowed
 
-        with contextlib.suppress(AttributeError, RuntimeError):  # PyTorch does not promise this function
-            queue = self.torch.autograd.Variable._execution_engine.queue_callback
-            queue(self.guard(lambda: queue(self.guard(sample))))
-
-    def sample_grads(self, params: _Tensors) -> _Tensors:
-        return self.recorder._sample({name: param.grad for name, param in params.items()})
-
-    def enter(self, optimizer: Any, *_: Any) -> None:
-        if id(optimizer) in self.left:  # another optimiser has left this step out
-            self.write_step()
-        if not self.entered:
-            self.list_tensors()
-        if self.first_notes is None:
-            self.first_notes = {"prior_steps": _count_steps(optimizer), "optimizer": _name_custom(optimizer)}
-        held = self.held[id(optimizer)]
-        self.before |= self.recorder._sample(held if self.entered else self.params | self.buffers)
-        self.applied |= self.sample_grads(held)
-        self.entered.add(id(optimizer))
-
-    def leave(self, optimizer: Any, *_: Any) -> None:
-        if id(optimizer) not in self.entered - self.left:  # the step of a subclass, around the one that was recorded
+    def enter(self, key: int, values: _Tensors, grads: _Tensors, held: list[str], scaler: _Tensors) -> None:
+        if np.any(scaler.get("found_inf", 0)):  # as if the scaler had not called the step
+            self.has_overflowed = True
             return
-        held = self.held[id(optimizer)]
-        self.after |= self.recorder._sample(held | self.buffers)
-        if self.has_closure:
-            self.applied |= self.sample_grads(held)
-        self.step_sizes += [float(group["lr"]) for group in optimizer.param_groups if group.get("lr") is not None]
-        self.left.add(id(optimizer))
-        if len(self.left) == len(self.optimizers):
+        if key in self.left:  # another optimiser has left this step out
             self.write_step()
+        if self.entered:
+            self.before |= {name: values[name] for name in held}
+        else:
+            self.before, self.stepped_tensors = values, self.tensors
+        self.applied |= {name: grad / scaler.get("grad_scale", 1) for name, grad in grads.items()}
+        self.entered.add(key)
+
+    def leave(self, key: int, values: _Tensors, grads: _Tensors, step_sizes: dict[int, np.ndarray]) -> None:
+        if key in self.entered:
+            self.after |= values
+            self.applied |= grads
+            self.step_sizes += [size.item() for size in step_sizes.values()]
+            self.left.add(key)
+            if len(self.left) == self.num_optimizers:
+                self.write_step()
 
     def write_step(self) -> None:
+        tensors = self.stepped_tensors
+        buffer_names = [name for name, each in tensors.items() if each.get("role") == "buffer"]
         before = self.before | {name: each for name, each in self.before_forward.items() if name in self.before}
         after = self.before | self.after
         rows = [_join(before.values()), _join(after.values()), _join(_fill(self.applied, before))]
-        notes: dict[str, Any] = {"step_sizes": self.step_sizes, **(self.first_notes or {})}
+        notes: dict[str, Any] = {"step_sizes": self.step_sizes, **self.first_notes}
         if self.own:
             leftovers = self.find_leftovers()
-            rows.append(_join(_fill(self.own, before)) + _join(_fill(leftovers, before)))
+            with np.errstate(all="ignore"):
+                rows.append(_join(_fill(self.own, before)) + _join(_fill(leftovers, before)))
             reduced = _join(_fill({name: self.after_backward.get(name) for name in self.applied}, before))
             notes["rescaled_by"] = _find_factor(reduced, rows[2])
             if self.after_backward and notes["rescaled_by"] is None and not _are_equal(reduced, rows[3]):
                 rows.append(reduced)  # backward has exchanged the gradients, and the job has changed them since
             notes["has_leftover"] = bool(leftovers)
-            earlier = _join(self.before_backward.get(name, before[name]) for name in self.params)
+            names = (name for name, each in tensors.items() if each.get("role") != "buffer")
+            earlier = _join(self.before_backward.get(name, before[name]) for name in names)
             is_unmixed = _are_equal(earlier, self.last_params)
             notes["moves_after_backward"] = is_unmixed and not _are_equal(earlier, rows[0][: len(earlier)])
 
-        buffers = _join(after[name] for name in self.buffers)
+        buffers = _join(after[name] for name in buffer_names)
         if not _are_equal(buffers, self.last_buffers):
             notes["misses_forward"] = not self.before_forward
-            self.watch_forward()
+            self.have_changed_buffers = True
         self.last_params, self.last_buffers = rows[1][: len(rows[1]) - len(buffers)], buffers
         self.first_notes = {}
         self.begin_step()
-        self.recorder._write_step(self.describe_tensors(), rows, notes)
+        self.recorder._write_step(tensors, rows, notes)
 
     def find_leftovers(self) -> _Tensors:
         """Return the old gradients to which the backward pass has added. `torch.autograd.grad` adds to none."""
@@ -473,40 +694,22 @@ class _Watcher:
         """Record a backward pass whose gradients were cleared without a step, as by a `GradScaler`."""
         rows = [_join((self.before_backward | self.before_forward).values()), _join(self.before_backward.values())]
         notes = {"is_skipped": True, "has_overflowed": self.has_overflowed}
-        of_next_step = self.since_backward
+        tensors, of_next_step = self.stepped_tensors or self.tensors, self.since_backward
         self.begin_step()
         self.before_forward = of_next_step
-        self.recorder._write_step(self.describe_tensors(), rows, notes)
+        self.recorder._write_step(tensors, rows, notes)
 
-    def describe_tensors(self) -> dict[str, Any]:
-        held = {name for params in self.held.values() for name in params}
-        roles = {name: "unheld" for name in self.params if name not in held} | dict.fromkeys(self.buffers, "buffer")
-        described = _describe(self.params | self.buffers)
-        return {name: each | {"role": roles[name]} if name in roles else each for name, each in described.items()}
 
-    def watch_forward(self) -> None:
-        """Sample buffers before the forward pass changes them, as batch normalisation does."""
-        if not self.watches_forward:
-            self.watches_forward = True
-            _add_forward_hook()
-            for path, module in self.model.named_modules():
-                if any(map(_is_float, module.buffers(recurse=False))):
-                    self.paths[id(module)] = path
-                    _OWNERS[id(module)] = self
+@atexit.register
+def _write_last_steps() -> None:
+    for watcher in [*_UNFINISHED]:
+        watcher.finish()
 
-    def see_forward(self, module: Any) -> None:
-        own = module.named_buffers(self.paths[id(module)], recurse=False)
-        buffers = {name: each for name, each in own if name in self.buffers}
-        sample = self.recorder._sample(buffers)
-        self.before_forward = sample | self.before_forward
-        self.since_backward = sample | self.since_backward
 
-    def mark_save(self, _: Any) -> None:
-        """Note the parameters of a checkpoint, from which a later job may restart."""
-        if self.recorder._has_file:
-            row = _join(self.recorder._sample(self.params).values())
-            mark = self.recorder._fingerprint(_describe(self.params), row)
-            self.recorder._append(_as_line({"kind": "checkpoint", "mark": mark}))
+def _refuse_flattened(params: Iterable[Any]) -> None:
+    marks = (mark for param in params for mark in vars(param) if mark in _FLATTENED)
+    if mark := next(marks, None):
+        raise TypeError(f"the model is under {_FLATTENED[mark]}, whose flat parts cannot be watched; DDP and FSDP2 can")
 
 
 @functools.cache

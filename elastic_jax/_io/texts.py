@@ -132,6 +132,11 @@ def visible(text: object) -> str:
     return _UNUSUAL.sub(lambda match: match[0] if match[0].isprintable() else ascii(match[0])[1:-1], str(text))
 
 
+def as_one_line(text: object) -> str:
+    """Return `visible(text)` with its line breaks escaped too, so that a name in it cannot begin a line."""
+    return visible(text).replace("\n", "\\n")
+
+
 def escape_formula(text: str) -> str:
     """Return `text` for a cell of a CSV file.
 

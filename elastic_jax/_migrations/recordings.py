@@ -1,4 +1,4 @@
-"""Read a file of `Recorder` in format 1 as one in format 2."""
+"""Read a file of `Recorder` in format 1 as one in format 2. That is today's, without checksums and times."""
 
 from collections.abc import Iterator, Mapping
 from io import BufferedReader

@@ -119,8 +119,8 @@ def describe_job(file: str, html: Path | None) -> tuple[dict[str, Any], int]:
     with _showing_progress() as progress:
         described = description.describe(recording, progress)
     data = job_report.as_data(described)
-    lines = [*shown.warning_lines(data["warnings"]), *data["lines"]]
-    page().print(Text(texts.visible("\n".join(lines))), soft_wrap=True)
+    lines = [*map(texts.as_one_line, [*shown.warning_lines(data["warnings"]), *data["lines"]])]
+    page().print(Text("\n".join(lines)), soft_wrap=True)
     if html is not None:
         from proofs_check.implementations.exchanges import page as job_page  # Matplotlib is slow to import
 

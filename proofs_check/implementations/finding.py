@@ -6,6 +6,7 @@ from typing import Any
 
 import numpy as np
 
+from elastic_jax._io import texts
 from proofs_check.implementations import pages
 
 
@@ -31,7 +32,7 @@ class Finding:
     warnings: list[str] = field(default_factory=list)
 
     def __repr__(self) -> str:
-        return "\n".join([*(f"Warning: {warning}" for warning in self.warnings), *self.lines])
+        return "\n".join(map(texts.as_one_line, [*(f"Warning: {warning}" for warning in self.warnings), *self.lines]))
 
     def as_data(self) -> dict[str, Any]:
         """Return what `--json` writes."""

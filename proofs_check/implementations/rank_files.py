@@ -1,11 +1,13 @@
-"""Index the files that `Recorder` writes, in both formats: the position of each record and the layout of its rows."""
+"""Index the files that `Recorder` writes, in all formats: the position of each record and the layout of its rows."""
 
 import json
 import math
 import re
+import zlib
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, field
+from functools import cached_property
 from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple
 
@@ -91,6 +93,12 @@ class RankFile:
     """{hash of the parameters when the optimiser state was saved: number of steps taken by then}."""
     warnings: list[str] = field(default_factory=list)
 
+    @cached_property
+    def times(self) -> list[float]:
+        """Return when each record was written, in ascending order. Formats 1 and 2 do not say."""
+        notes = (record.notes for records in self.records.values() for record in records)
+        return sorted(each["time"] for each in notes if "time" in each)
+
 
 class RankRecording(NamedTuple):
     """The records of one kind."""
@@ -131,6 +139,7 @@ def load(source: str | Path, kinds: Sequence[str] = tuple(NOUNS)) -> RankRecordi
             " ".join([f"{found[0].path.name} in {folder} is cut off before the end of step 0.", *found[0].warnings])
         )
     job = [next(each for each in found if each.records[kind])] if kind == "round" else _check_ranks(folder, found, kind)
+    _check_one_job(job)
     warnings = [warning for each in job for warning in each.warnings]
     if kind != "round" and len(found) > len(job):
         warnings.append(f"the job has {len(job)} ranks, so {found[len(job)].path.name} and later files are left out.")
@@ -203,6 +212,47 @@ def _check_ranks(folder: Path, found: list[RankFile], kind: str) -> list[RankFil
     return job
 
 
+def _check_one_job(job: list[RankFile]) -> None:
+    """Refuse ranks of which one is left over from an earlier job, or whose folder two jobs have written at once."""
+    if len(job) == 1 or not all(each.times for each in job):
+        return
+    by_rank = defaultdict(list)
+    for path in job[0].path.parent.glob("*.rec*"):
+        by_rank[path.name.partition(".rec")[0]] += [path] if NAME.fullmatch(path.name) else []
+
+    places, newer = [], None
+    for each in job:
+        paths = sorted(by_rank[each.path.name.partition(".rec")[0]], key=_age)
+        places.append(place := paths.index(each.path))
+        for path in paths[max(place - 1, 0) : place] + paths[place + 1 : place + 2]:
+            try:
+                other = _read_file(path)
+            except ValueError:
+                continue
+            if other.times and other.times[0] < each.times[-1] and each.times[0] < other.times[-1]:
+                raise ValueError(
+                    f"two jobs have written {each.path} and {path.name} at the same time, so the ranks' files may "
+                    "be of either; give each job its own folder"
+                )
+            if other.times and _age(path) < _age(each.path) and other.num_workers == each.num_workers:
+                newer = newer if newer and newer[0] >= place else (place, each, other)
+
+    if newer:
+        most, current, earlier = newer
+        halfway = (earlier.times[0] + current.times[0]) / 2
+        for each, place in zip(job, places, strict=True):
+            if place < most and each.times[0] < halfway:
+                raise ValueError(
+                    f"{each.path} is of an earlier job than {current.path.name}. Rank {each.rank} of that job has "
+                    "written nothing here; all ranks need the same folder, on storage that they share"
+                )
+
+
+def _age(path: Path) -> float:
+    """Return the place of a file among those of its rank: rank0.rec.1, rank0.rec.2, ..., rank0.rec."""
+    return math.inf if path.suffix == ".rec" else int(path.suffix[1:])
+
+
 def _find_heads(paths: list[Path], ranks: list[list[RankRecord]], kind: str) -> list[list[RankRecord]] | None:
     """Return the records of an earlier job up to where `ranks` begin; None if that job never reached this point."""
     heads = []
@@ -227,7 +277,7 @@ def _find_heads(paths: list[Path], ranks: list[list[RankRecord]], kind: str) -> 
 def _read_file(path: Path) -> RankFile:
     with path.open("rb") as file:
         header = _parse(file.readline())
-        if header.get("format") not in (1, 2):
+        if header.get("format") not in (1, 2, 3):
             raise ValueError(f"{path} is cut off in its first line, or not a file of this version's `Recorder`")
         try:
             contents = RankFile(path, int(header["rank"]), int(header["num_workers"]))
@@ -265,13 +315,19 @@ def _index(contents: RankFile, file: BinaryIO, lines: Iterator[dict[str, Any]]) 
             )
             continue
         size = notes["rows"] * layouts[kind].size * layouts[kind].dtype.itemsize if notes else None
-        if size is None or not 0 <= size <= end - file.tell():
+        offset = file.tell()
+        if size is None or not 0 <= size <= end - offset or not _is_whole(file, size, notes):
             contents.warnings.append(
                 f"{contents.path.name} is cut off within {NOUNS[kind]} {len(contents.records[kind])}."
             )
             return
-        contents.records[kind].append(RankRecord(contents.path, file.tell(), layouts[kind], notes))
-        file.seek(size, 1)
+        contents.records[kind].append(RankRecord(contents.path, offset, layouts[kind], notes))
+
+
+def _is_whole(file: BinaryIO, size: int, notes: dict[str, Any]) -> bool:
+    """Read the rows of a record. After a crash, a file may have its full length, with zeros in its last blocks."""
+    checksum = zlib.crc32(file.read(size))
+    return bool(notes.get("crc", checksum) == checksum)
 
 
 def _as_tensor(listed: dict[str, Any]) -> HeldTensor:

@@ -1,6 +1,7 @@
 """The recorder never ends a job, and never loses an earlier recording. `tests/peers` has its hooks for PyTorch."""
 
 import pickle
+import time
 import warnings
 
 import jax
@@ -58,6 +59,39 @@ def test_an_earlier_recorder_follows_its_file(tmp_path):
     record(tmp_path, [10])
     CALLS["step"](earlier, {"w": np.ones(3, "f4")}, {"w": np.ones(3, "f4")})
     assert (starts(tmp_path), starts(tmp_path / "rank0.rec.1")) == ([10], [0, 1])
+
+
+def test_a_file_of_an_earlier_job_is_refused_but_a_larger_job_is_not(tmp_path):
+    for n, ranks in ((2, range(2)), (3, range(3))):
+        for rank in ranks:
+            record(tmp_path, range(n), rank=rank, num_workers=n)
+    assert len(rank_files.load(tmp_path).ranks) == 3
+    time.sleep(0.05)
+    for rank in range(2):
+        record(tmp_path, range(3), rank=rank, num_workers=3)
+    with pytest.raises(ValueError, match=r"rank2\.rec is of an earlier job"):
+        rank_files.load(tmp_path)
+
+
+@pytest.mark.parametrize("kind", ["step", "grads"])
+def test_two_jobs_at_once_keep_their_own_files_and_are_refused(tmp_path, kind):
+    order = [(0, 0), (1, 1), (1, 0), (0, 1)]
+    recorders = {(job, rank): Recorder(tmp_path, rank=rank, num_workers=2) for job, rank in order}
+    for job, rank in 3 * order:
+        CALLS[kind](recorders[job, rank], *[{"w": np.full(3, job, "f4")}] * 2)
+    for path in tmp_path.iterdir():
+        assert len({each.read()[0, 0] for each in rank_files._read_file(path).records[kind]}) == 1
+    with pytest.raises(ValueError, match="at the same time"):
+        rank_files.load(tmp_path)
+
+
+@pytest.mark.parametrize("kind", CALLS)
+def test_zeros_that_a_crash_leaves_are_not_read(tmp_path, kind):
+    record(tmp_path, range(3), kind)
+    path = tmp_path / "rank0.rec"
+    path.write_bytes(path.read_bytes()[:-8] + bytes(4096))
+    assert starts(tmp_path) == [0, 1]
+    assert "cut off" in rank_files.load(tmp_path).warnings[0]
 
 
 def test_a_smaller_job_in_the_same_folder(tmp_path):
@@ -125,7 +159,8 @@ def test_an_array_that_is_split_over_a_mesh(tmp_path, spec, num_entries, kind):
     with jax.set_mesh(mesh):
         for name, tree in (("whole", whole), ("split", split)):
             CALLS[kind](Recorder(tmp_path / name, rank=0, num_workers=1, num_entries=num_entries), tree, tree)
-    assert (tmp_path / "split/rank0.rec").read_bytes() == (tmp_path / "whole/rank0.rec").read_bytes()
+    (first,), (second,) = (rank_files.load(tmp_path / name).ranks[0] for name in ("whole", "split"))
+    assert (first.layout.tensors, first.read().tobytes()) == (second.layout.tensors, second.read().tobytes())
 
 
 def test_only_floats_are_taken_from_a_tree(tmp_path):

@@ -13,6 +13,7 @@ import pytest
 from commands import exit_status
 from wording import says
 
+from elastic_jax import recorder as recorder_module
 from elastic_jax.recorder import Recorder
 from proofs_check.implementations import rank_files
 from proofs_check.implementations.exchanges import description, report
@@ -178,7 +179,8 @@ def test_a_job_is_described_and_unchanged(tmp_path, style):
 
 @pytest.mark.parametrize("skipped", [0, 5, 7, 8])
 @pytest.mark.parametrize("set_to_none", [True, False])
-def test_a_scaler_skips_a_step_on_one_rank(tmp_path, skipped, set_to_none):
+@pytest.mark.parametrize("fused", [False, True])
+def test_a_scaler_skips_a_step_on_one_rank(tmp_path, skipped, set_to_none, fused):
     scalers = [torch.amp.GradScaler("cpu") for _ in range(2)]
 
     def step(net, optimizer, t, rank):
@@ -192,7 +194,10 @@ def test_a_scaler_skips_a_step_on_one_rank(tmp_path, skipped, set_to_none):
         for net, row in zip(nets, (0.75 * first + 0.25 * second, 0.25 * first + 0.75 * second), strict=True):
             nn.utils.vector_to_parameters(row, net.parameters())
 
-    local_sgd(tmp_path, step=step, exchange=gossip)
+    local_sgd(
+        tmp_path, step=step, exchange=gossip, optimize=lambda net: torch.optim.AdamW(net.parameters(), fused=fused)
+    )
+    assert all(abs(each.read()[2:3]).max(initial=0) < 10 for each in rank_files.load(tmp_path).ranks[0])  # unscaled
     text = describe(tmp_path)
     assert says(text, "Parameters: every 4 steps, gossip … complete graph, … 0.75 and 0.25")
     assert says(text, f"skipped in step {skipped} … worker 1.")
@@ -405,6 +410,129 @@ def test_the_job_continues_after_a_warning(tmp_path, wrong):
     assert len(caught) == 1
     if wrong == "later":
         assert "stopped early. TypeError" in describe(tmp_path / "run")
+
+
+class Gossiping(torch.optim.Optimizer):
+    """Steps in one direction, and mixes with what the other worker has sent."""
+
+    def __init__(self, params, direction):
+        """Take the function that turns a gradient into the direction."""
+        super().__init__(params, {"lr": 0.05})
+        self.direction = direction
+
+    def stepped(self):
+        """Return the parameters after the local update."""
+        return [(param - 0.05 * self.direction(param.grad)).detach() for param in self.param_groups[0]["params"]]
+
+    def step(self):
+        """Take a step."""
+        for param, own, other in zip(self.param_groups[0]["params"], self.stepped(), self.received, strict=True):
+            param.data.copy_(0.75 * own + 0.25 * other)
+
+
+@pytest.mark.parametrize(("direction", "statuses"), [(torch.clone, [0, 1]), (torch.sign, [3, 1])])
+def test_an_exchange_inside_a_step_is_found_or_not_denied(tmp_path, direction, statuses, capsys):
+    nets = [network() for _ in range(2)]
+    optimizers = [Gossiping(net.parameters(), direction) for net in nets]
+    for rank in range(2):
+        Recorder(tmp_path, rank=rank, num_workers=2).watch(nets[rank], optimizers[rank])
+    for _ in range(9):
+        for net in nets:
+            net.zero_grad()
+            loss_of(net).backward()
+        optimizers[1].received, optimizers[0].received = (each.stepped() for each in optimizers)
+        for optimizer in optimizers:
+            optimizer.step()
+    methods = ["gossip_sgd", "--set", "mixing=cycle([[[0.75,0.25],[0.25,0.75]]])"], ["local_sgd"]
+    assert [exit_status("check", tmp_path, "--algorithm", *method) for method in methods] == statuses
+    output = capsys.readouterr().out
+    assert "never" not in output
+    assert ("record_step" in output) == bool(statuses[0])
+
+
+def test_a_rule_of_the_buffers_is_not_one_of_the_parameters(tmp_path):
+    nets = [network(nn.BatchNorm1d(16)) for _ in range(2)]
+    optimizers = [torch.optim.AdamW(net.parameters()) for net in nets]
+    for rank in range(2):
+        Recorder(tmp_path, rank=rank, num_workers=2).watch(nets[rank], optimizers[rank])
+    for t in range(12):
+        nets[1].load_state_dict(dict(nets[0].named_buffers()), strict=False)
+        for net in nets:
+            net.zero_grad()
+            loss_of(net).backward()
+        average(lambda net: [param.grad for param in net.parameters()], nets)
+        for net, optimizer in zip(nets, optimizers, strict=True):
+            optimizer.step()
+            if t == 9:
+                torch._foreach_mul_([param.data for param in net.parameters()], 0.9)
+    assert says(describe(tmp_path), "Parameters: equal on all workers, … after step 9 …\nBuffers … a copy of worker 0")
+    assert exit_status("check", tmp_path, "--algorithm", "DDP") == 0
+
+
+@pytest.mark.parametrize("set_to_none", [True, False])
+def test_a_skipped_step_under_fsdp2(tmp_path, set_to_none, monkeypatch):
+    from torch.distributed.fsdp import fully_shard
+
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
+    torch.distributed.init_process_group("gloo", store=torch.distributed.HashStore(), rank=0, world_size=1)
+    try:
+        net = fully_shard(network(), mesh=torch.distributed.init_device_mesh("cpu", (1,)))
+        Recorder(tmp_path, rank=0, num_workers=1).watch(net, optimizer := torch.optim.AdamW(net.parameters()))
+        for t in range(8):
+            optimizer.zero_grad(set_to_none)
+            for _ in range(2):
+                net(torch.ones(2, 8)).square().sum().backward()
+            if t not in (3, 4):
+                optimizer.step()
+    finally:
+        torch.distributed.destroy_process_group()
+    assert says(describe(tmp_path), "8 steps … skipped in steps 3 and 4")
+
+
+@pytest.mark.parametrize("cause", ["FSDP1", "ZeRO", "CUDA graph"])
+def test_what_cannot_be_watched_stops_the_recording_with_one_message(tmp_path, cause, monkeypatch):
+    """None of the three runs on a CPU, so these are the marks that they leave."""
+    net = network()
+    Recorder(tmp_path, rank=0, num_workers=1).watch(net, optimizer := torch.optim.SGD(net.parameters(), 0.1))
+    usual_step(net, optimizer)
+    if cause == "CUDA graph":
+        monkeypatch.setattr(torch.cuda, "is_initialized", lambda: True)
+        monkeypatch.setattr(torch.cuda, "is_current_stream_capturing", lambda: True)
+    else:
+        setattr(net[0].weight, {"FSDP1": "_fsdp_flattened", "ZeRO": "_hp_mapping"}[cause], True)
+    with pytest.warns(UserWarning, match=f"job continues.*{cause}") as caught:  # noqa: PT031
+        usual_step(net, optimizer)
+        usual_step(net, optimizer)
+    assert (len(caught), len(rank_files.load(tmp_path).ranks[0])) == (1, 1)
+
+
+def test_a_step_makes_one_copy_and_reads_nothing_on_the_device(tmp_path):
+    from torch.overrides import TorchFunctionMode
+
+    calls = []
+
+    class Counting(TorchFunctionMode):
+        def __torch_function__(self, function, types, args=(), kwargs=None):
+            calls.append(function.__name__)
+            return function(*args, **kwargs or {})
+
+    net = network(nn.BatchNorm1d(16))
+    Recorder(tmp_path, rank=0, num_workers=1).watch(net, optimizer := torch.optim.SGD(net.parameters(), 0.1))
+    with_accumulation(net, optimizer)
+    with Counting():
+        usual_step(net, optimizer)
+    assert [calls.count(name) for name in ("to", "numpy", "cpu", "item", "__bool__", "__float__")] == [1, 1, 0, 0, 0, 0]
+
+
+def test_copies_that_arrive_late_give_the_same_recording(tmp_path, monkeypatch):
+    rows = []
+    for name in ("at once", "late"):
+        local_sgd(tmp_path / name, make=lambda: network(nn.BatchNorm1d(16)), step=with_accumulation)
+        assert len(rank_files.load(tmp_path / name).ranks[0]) == (17 if name == "at once" else 1)
+        recorder_module._write_last_steps()
+        rows.append([each.read().tobytes() for each in rank_files.load(tmp_path / name).ranks[1]])
+        monkeypatch.setattr(recorder_module._Copy, "has_arrived", lambda _: False)
+    assert rows[0] == rows[1]
 
 
 def test_a_copy_of_the_file_watches_without_jax(tmp_path):

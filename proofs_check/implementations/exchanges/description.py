@@ -56,6 +56,12 @@ class Description:
     """Number of steps in which all workers have finite local gradients."""
     num_equal_grads: int = 0
     """Number of those steps in which all local gradients are equal."""
+    custom_step: str | None = None
+    """The name of an optimiser whose step is not PyTorch's, and may contain an exchange."""
+    is_seen_through: bool = False
+    """True if that step is one of plain SGD, followed by the exchange that is described."""
+    not_finite: str | None = None
+    """What has made the parameters NaN or infinite at the end of the described steps: "exchange" or "step"."""
     restarts: Sequence[int] = ()
     warnings: Sequence[str] = ()
 
@@ -63,6 +69,11 @@ class Description:
     def num_steps(self) -> int:
         """Number of steps T, up to the first step whose parameters are not finite."""
         return len(self.course.distances_sq)
+
+    @property
+    def hidden_step(self) -> str | None:
+        """The name of an optimiser in whose step an exchange would not be seen."""
+        return None if self.is_seen_through else self.custom_step
 
     @property
     def trained(self) -> list[Group]:
@@ -123,12 +134,54 @@ def describe(recording: rank_files.RankRecording, progress: Progress = lambda *_
     """
     job, warnings = recordings.load(recording)
     description = fit(job, progress)
+    if custom := next(filter(None, description.find_notes("optimizer")), None):
+        description = replace(_see_through(description, progress) or description, custom_step=custom)
+
+    last = description.num_steps
     noun, length = ("step", len(job.notes)) if isinstance(job, WorkerSteps) else ("round", len(job.sizes))
-    if description.num_steps < length:
-        warnings.append(
-            f"the parameters are not finite in {noun} {description.num_steps}. Only earlier {noun}s are described."
-        )
+    if last < length:
+        description = replace(description, not_finite="exchange" if _is_spoilt_by_exchange(job, last) else "step")
+        cause = ", although the exchange before it got finite ones" * (description.not_finite == "exchange")
+        warnings.append(f"the parameters are not finite in {noun} {last}{cause}. Only earlier {noun}s are described.")
     return replace(description, restarts=recording.restarts, warnings=warnings)
+
+
+def _is_spoilt_by_exchange(job: WorkerSteps | Rounds, t: int) -> bool:
+    """Return whether an exchange has made trained parameters non-finite, from numbers that are far from overflow."""
+    if isinstance(job, Rounds):
+        sent, received = np.delete(job.rows(t), 1, axis=0), job.rows(t)[1:2]
+    else:
+        sent, received = job.params(t - 1)[1], job.params(t)[0]
+    is_trained = job.tensors.per_column(job.tensors.have_role("parameter"))
+    largest = job.tensors.per_column(
+        np.array([6e4 if each.dtype == "float16" else 3e38 for each in job.tensors.listed])
+    )
+    is_moderate = np.all(np.abs(sent) * len(sent) <= largest / 100)
+    return bool(is_moderate and not np.isfinite(received[:, is_trained]).all())
+
+
+def _see_through(description: Description, progress: Progress) -> Description | None:
+    """Describe a job whose optimiser takes a step of plain SGD and then mixes; None if that does not explain it."""
+    job, sizes = description.job, description.step_sizes
+    assert isinstance(job, WorkerSteps)
+    if not sizes.size or np.any(sizes > sizes[..., :1]) or np.any(sizes < sizes[..., :1]):
+        return None
+    is_trained = job.tensors.per_column(job.tensors.have_role("parameter"))
+
+    def params(t: int) -> np.ndarray:
+        (before, after), grads = job.params(t), job.grads(t)
+        return np.stack(
+            [before, after if grads is None else np.where(is_trained, before - sizes[t, :, :1] * grads[0], after)]
+        )
+
+    for num_steps in sorted({min(groups.NUM_PROBED, len(sizes)), len(sizes)}):  # most optimisers fail at once
+        found = fit(job._replace(params=params, notes=job.notes[:num_steps]), progress)
+        are_means = (np.allclose(matrix.sum(1), 1, atol=0.01) for each in found.trained for matrix in each.matrices)  # type: ignore[union-attr]
+        if num_steps < 3 or any(each.outer or each.is_local or not each.is_explained for each in found.trained):
+            return None
+        if not all(are_means):
+            return None
+    return replace(found, is_seen_through=True)
 
 
 def fit(job: WorkerSteps | Rounds, progress: Progress = lambda *_: None) -> Description:

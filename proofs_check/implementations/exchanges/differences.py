@@ -8,9 +8,11 @@ from proofs_check.implementations.exchanges import matrices, outer, words
 from proofs_check.implementations.exchanges.channels import Models, Parameters
 from proofs_check.implementations.exchanges.description import Description
 from proofs_check.implementations.exchanges.groups import Group
+from proofs_check.implementations.exchanges.mixing import distinct_rows
 from proofs_check.implementations.exchanges.recordings import Rounds, WorkerSteps
 
 CHANGED_GRADIENTS = "how the method changes the gradients"
+NOT_SEEN = "and the job does not"
 
 
 @dataclass
@@ -57,6 +59,9 @@ def between_steps(job: Description, method: Description) -> ExchangeFindings:
         if place not in matched and other.steps and not outcome.is_unexplained and job.trained:
             outcome.differences += _compare_timetables(job.trained[0], other, "parameters")
     outcome.add(_compare_gradients(job, method))
+    if job.hidden_step and (unseen := [each for each in outcome.differences if each[1].endswith(NOT_SEEN)]):
+        outcome.differences = [each for each in outcome.differences if each not in unseen]
+        outcome.doubts.insert(0, f"the exchange may lie inside the step of {job.hidden_step}. {words.RECORD_STEP}")
     return outcome
 
 
@@ -150,7 +155,7 @@ def _test_undetermined(
     for t in group.undetermined:
         if (matrix := expected.get(t)) is not None:
             sent, received, rounding, _ = channel.read(t, previous[t]).take(columns)
-            if np.any(np.abs(received - matrix @ sent) > rounding):
+            if np.any(np.abs(received - distinct_rows(matrix) @ sent) > rounding):
                 return [(t + delay, "the method's weights do not fit")]
     return []
 
@@ -211,7 +216,7 @@ def _compare_timetables(group: Group, other: Group, what: str) -> list[tuple[int
     missing = [t for t in other.steps if t not in ours and not group.is_blind[t]]
     return [
         *((t + 1, f"it exchanges {what} {where} step {t}, and the method does not") for t in extra[:1]),
-        *((t + 1, f"the method exchanges {what} {where} step {t}, and the job does not") for t in missing[:1]),
+        *((t + 1, f"the method exchanges {what} {where} step {t}, {NOT_SEEN}") for t in missing[:1]),
     ]
 
 
@@ -221,7 +226,8 @@ def _compare_rules(group: Group, other: Group, n: int, *, is_late: bool, delay: 
     undetermined = set(group.undetermined)
     common = [t for t in group.steps if t in expected and t not in undetermined]
     if not common:
-        reason = "they lie inside the optimiser's step" if group.is_inside else "the sample does not determine them"
+        inside = f"they lie inside the optimiser's step. {words.RECORD_STEP}"
+        reason = inside if group.is_inside else "the sample does not determine them"
         return ExchangeFindings(doubts=[f"the exchanges are in the right steps, but {reason}"] * bool(undetermined))
     misfit = ", but near the mean, as in a lower precision" * words.is_near_mean(group)
     outcome = ExchangeFindings(
@@ -256,7 +262,10 @@ def _compare_rules(group: Group, other: Group, n: int, *, is_late: bool, delay: 
     else:
         slack = matrices.largest_error(group)  # one matrix stands for the estimates of many steps
         for t, matrix in zip(group.steps, group.matrices, strict=True):
-            if matrix is not None and t in expected and np.abs(matrix - expected[t]).max() > 2 * slack:
+            theirs = expected.get(t)
+            if matrix is None or theirs is None:
+                continue
+            if np.abs(distinct_rows(matrix) - distinct_rows(theirs)).max() > 2 * slack:
                 outcome.differences.append((t + delay, "it mixes with other weights"))
                 break
     return outcome

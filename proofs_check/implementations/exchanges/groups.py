@@ -97,12 +97,18 @@ class _FittedRule(NamedTuple):
     matrices: list[np.ndarray]
     error: float
 
+    @property
+    def judges(self) -> np.ndarray:
+        """The tensors whose majority says if the rule fits an exchange. Buffers must not outvote parameters."""
+        trained = self.core[self.channel.tensors.have_role("parameter")[self.core]]
+        return trained if len(trained) else self.core
+
 
 def explain(channel: Channel, evidence: Evidence, numbers: np.ndarray, progress: Progress) -> list[Group]:
     """Group the tensors `numbers` by their exchange rule. Tensors that no rule fits form one group per role."""
     groups: list[Group] = []
     rest: list[int] = []
-    for members in timetables.split(evidence, numbers):
+    for members in timetables.split(evidence, numbers, channel.tensors.have_role("parameter")):
         for _ in range(MOST_RULES):
             group = _begin_group(evidence, members)
             if not group.steps or group.is_inside:
@@ -266,7 +272,7 @@ def _apply(rule: _FittedRule, group: Group, progress: Progress) -> Group:
     for r, equation in enumerate(rounds):
         progress(r, len(group.steps))
         is_off = ~(tensors.max(outer.misfits(equation, rule.outer.fitted)) <= 1)
-        if np.mean(is_off[rule.core]) > 0.5:
+        if np.mean(is_off[rule.judges]) > 0.5:
             unexplained.append(group.steps[r])
         else:
             is_exception |= is_off
@@ -284,7 +290,7 @@ def _apply(rule: _FittedRule, group: Group, progress: Progress) -> Group:
 def _apply_mixings(rule: _FittedRule, group: Group, progress: Progress, *, keeps_all: bool) -> Group:
     """Fit a matrix to each exchange. With `keeps_all`, a tensor that does not fit leaves the step unexplained."""
     channel, tensors = rule.channel, rule.channel.tensors
-    core = tensors.columns(rule.core)
+    core, judges = tensors.columns(rule.core), rule.judges
     matrices = _Matrices(channel, core, rule.matrices)
     group = replace(group, matrices=[], errors=[], factors=[], unexplained=[], undetermined=[], is_inside=False)
     is_exception = np.zeros(len(tensors), bool)
@@ -295,7 +301,7 @@ def _apply_mixings(rule: _FittedRule, group: Group, progress: Progress, *, keeps
         is_off = tensors.max(fit.misfits) > 1
         is_determined = fit.error <= mixing.COARSEST
         matrix = None
-        if np.mean(is_off[rule.core]) > (0.5 if is_determined and not keeps_all else 0):
+        if np.mean(is_off[judges]) > 0.5 if is_determined and not keeps_all else is_off[rule.core].any():
             group.unexplained.append(t)
             if len(distances) < 4 * NUM_PROBED:
                 distances.append(mixing.distance_from_mean(exchange.take(core), is_scaled=channel.is_scaled))
@@ -328,7 +334,7 @@ class _Matrices:
 
     def __init__(self, channel: Channel, columns: np.ndarray | slice, known: Sequence[np.ndarray] = ()) -> None:
         self._eps = float(np.median(channel.tensors.eps[columns]))
-        self._known = {(matrix.shape, matrix.tobytes()): matrix for matrix in known}
+        self._known = {_key(matrix): matrix for matrix in known}
         self._errors: dict[int, float] = {}
 
     def widen(self, error: float) -> float:
@@ -343,11 +349,20 @@ class _Matrices:
     def label(self, fit: mixing.Fit, exchange: Exchange) -> np.ndarray:
         """Return the simplest matrix that the fit does not rule out."""
         error = self.widen(fit.error)
-        means = sorted(mixing.usual_means(exchange), key=lambda mean: np.linalg.norm(mean - fit.matrix))
+        means = sorted(mixing.usual_means(exchange), key=lambda mean: np.linalg.norm(_subtract(mean, fit.matrix)))
         for matrix in (*means, *self.recent(exchange)):
-            if np.abs(matrix - fit.matrix).max() <= error + self._errors.get(id(matrix), 0.0):
-                return self._known.setdefault((matrix.shape, matrix.tobytes()), matrix)
+            if np.abs(_subtract(matrix, fit.matrix)).max() <= error + self._errors.get(id(matrix), 0.0):
+                return self._known.setdefault(_key(matrix), matrix)
         matrix = mixing.simplify(fit.matrix, error)
-        matrix = self._known.setdefault((matrix.shape, matrix.tobytes()), matrix)
+        matrix = self._known.setdefault(_key(matrix), matrix)
         self._errors[id(matrix)] = error
         return matrix
+
+
+def _key(matrix: np.ndarray) -> tuple[tuple[int, ...], bytes]:
+    rows = mixing.distinct_rows(matrix)
+    return matrix.shape, (rows[:1] if np.all(rows == rows[0]) else rows).tobytes()
+
+
+def _subtract(first: np.ndarray, second: np.ndarray) -> np.ndarray:
+    return np.asarray(mixing.distinct_rows(first) - mixing.distinct_rows(second))

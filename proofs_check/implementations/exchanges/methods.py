@@ -1,5 +1,6 @@
 """Find the library method, and its arguments, whose exchange matches the fitted one."""
 
+import inspect
 import json
 import shlex
 from collections.abc import Mapping
@@ -7,14 +8,15 @@ from typing import NamedTuple
 
 import numpy as np
 
+from elastic_jax import algorithms
 from proofs_check.implementations.exchanges import matrices, outer
 from proofs_check.implementations.exchanges.description import Description
 from proofs_check.implementations.exchanges.groups import Group
 from proofs_check.implementations.exchanges.recordings import Rounds
 from proofs_check.implementations.exchanges.timetables import Period
 
-LONGEST_ARGUMENT = 400
-"""Maximum length, in characters, of an argument that is printed in full."""
+LONGEST_COMMAND = 160
+"""Characters that fit on two lines after the words that introduce a command. Longer lists are left out."""
 Arguments = dict[str, object]
 
 
@@ -25,13 +27,29 @@ class NamedMethod(NamedTuple):
     arguments: Arguments
 
     def __str__(self) -> str:
-        assignments = (f"{name}={value}" for name, value in self.arguments.items())
-        shown = [each if len(each) <= LONGEST_ARGUMENT else f"{each.partition('=')[0]}=..." for each in assignments]
-        return shlex.join(["--algorithm", self.name, *(["--set", *shown] if shown else [])])
+        shown = {name: f"{name}={value}" for name, value in self.arguments.items()}
+
+        def command() -> str:
+            return shlex.join(["--algorithm", self.name, *(["--set", *shown.values()] if shown else [])])
+
+        if len(command()) <= LONGEST_COMMAND:
+            return command()
+        longest = max(shown, key=lambda name: len(shown[name]))
+        shown[longest] = f"{longest}=..."
+        return f"{command()} (--json has all)"
 
 
 def find(description: Description) -> NamedMethod | None:
     """Return the method that exchanges all trained tensors as the job does, if the library has one."""
+    method = _find(description)
+    if method is None:
+        return None
+    defaults = inspect.signature(algorithms.variant(method.name).build).parameters
+    given = {name: (value, getattr(defaults.get(name), "default", ...)) for name, value in method.arguments.items()}
+    return method._replace(arguments=_without_defaults(given))
+
+
+def _find(description: Description) -> NamedMethod | None:
     job = description.job
     groups = [
         group for group in description.trained if not group.is_blind.all() and not group.is_local
@@ -119,7 +137,7 @@ def _find_mixing(group: Group, period: Period, sharing: Arguments, description: 
         weights = distinct[0].mean(0)
         if weights.min() <= 0 or abs(weights.sum() - 1) > len(weights) * error:
             return None
-        unequal = {"worker_weights": _as_list(weights)} if np.ptp(weights) > 2 * error else {}
+        unequal = {"worker_weights": _as_list(_short_weights(weights, error))} if np.ptp(weights) > 2 * error else {}
         return NamedMethod("local_sgd", timetable | sharing | unequal)
     if sharing or not all(matrices.keeps_mean(matrix, error) and matrix.min() >= 0 for matrix in distinct):
         return None
@@ -147,7 +165,7 @@ def _name_mixing(cycle: np.ndarray, error: float) -> str:
     one_peer = [(np.eye(n) + np.roll(np.eye(n), 2**power, axis=1)) / 2 for power in range((n - 1).bit_length())]
     if len(one_peer) == len(cycle) and np.abs(cycle - one_peer).max() <= error:
         return f"one_peer_exponential({n})"
-    return f"cycle({_as_list(np.array([_balance(matrix) for matrix in cycle]))})"
+    return f"cycle({_as_list(np.array([_short_matrix(matrix, error) for matrix in cycle]))})"
 
 
 def _without_defaults(arguments: Mapping[str, tuple[object, object]]) -> Arguments:
@@ -159,12 +177,29 @@ def _find_federated(group: Group, rounds: Rounds) -> NamedMethod | None:
     kind = group.outer.form.weights if group.outer else matrices.name_weights(group, rounds)
     if group.period != (0, 1) or kind not in ("sizes", "equal"):
         return None
-    arguments: Arguments = {"worker_weights": _as_list(np.ones(rounds.num_workers))} if kind == "equal" else {}
+    arguments: Arguments = {"worker_weights": "None"} if kind == "equal" else {}
     if len(counts := set(map(len, rounds.sizes))) == 1 and min(counts) < rounds.num_workers:
         arguments["num_sampled"] = min(counts)
     if not group.outer:
         return NamedMethod("FedAvg", arguments)
     return NamedMethod("FedOpt", arguments | {"server_optimizer": _as_optax(group.outer.optimizers[0])})
+
+
+def _short_weights(weights: np.ndarray, error: float) -> np.ndarray:
+    """Return the smallest whole numbers whose shares are within `error` of the weights."""
+    totals = [*range(1, 1000), *(10**digits for digits in range(3, 12))]
+    rounded = (np.maximum(np.round(weights * total), 1) for total in totals)
+    return next((each for each in rounded if np.abs(each / each.sum() - weights).max() <= error), weights)
+
+
+def _short_matrix(matrix: np.ndarray, error: float) -> np.ndarray:
+    """Return a matrix within `error` whose rows and columns sum to 1, with as few decimals as possible."""
+    for digits in range(1, 12):
+        rounded = matrix.round(digits)
+        rounded += np.diag(1 - rounded.sum(1))
+        if np.abs(rounded.sum(0) - 1).max() < 1e-13 and np.abs(rounded - matrix).max() <= error and rounded.min() >= 0:
+            return rounded
+    return _balance(matrix)
 
 
 def _balance(matrix: np.ndarray) -> np.ndarray:

@@ -24,7 +24,9 @@ TYPICAL_ERROR = 0.3
 """Rounding errors have at most this root mean square, relative to their bound."""
 LARGEST_DENOMINATOR = 64
 MANY = 64
-"""With more senders than this, least squares is slow, and is skipped if there are too few entries."""
+"""With more senders than this, least squares is slow: the usual means come first, and it needs enough entries."""
+MOST_SENDERS = 256
+"""With more, least squares is never tried, since its time grows with the square of their number."""
 
 
 class Fit(NamedTuple):
@@ -52,10 +54,11 @@ def fit(
     part = exchange.take(core)
     signal = np.ptp(part.sent, axis=0) / part.rounding
     has_few_entries = len(signal) <= len(part.sent)
-    guessed = _guess(exchange, core, signal, known, is_scaled=is_scaled) if has_few_entries else None
+    are_many = len(part.sent) > MANY
+    guessed = _guess(exchange, core, signal, known, is_scaled=is_scaled) if has_few_entries or are_many else None
     if guessed and np.all(guessed.misfits[core] <= 1):
         return guessed
-    if has_few_entries and len(part.sent) > MANY:  # some matrix fits
+    if (has_few_entries and are_many) or len(part.sent) > MOST_SENDERS:  # some matrix may fit
         return Fit(usual_means(exchange)[0], np.ones(len(exchange.received)), np.inf, np.zeros(len(exchange.rounding)))
 
     # Rounding is biased in entries in which the workers differ by less. But all entries show whether anything fits.
@@ -100,7 +103,12 @@ def usual_means(exchange: Exchange) -> list[np.ndarray]:
     """Return the matrices of the size-weighted mean, if the senders' sizes are known, and of the plain mean."""
     shape = len(exchange.received), len(exchange.sent)
     by_size = [] if exchange.shares is None else [np.broadcast_to(exchange.shares, shape)]
-    return [*by_size, np.full(shape, 1 / shape[1])]
+    return [*by_size, np.broadcast_to(np.full(shape[1], 1 / shape[1]), shape)]
+
+
+def distinct_rows(matrix: np.ndarray) -> np.ndarray:
+    """Return one row, [1, k], of a matrix that repeats it by broadcasting, as a usual mean does; else the matrix."""
+    return matrix if matrix.strides[0] else matrix[:1]
 
 
 def simplify(weights: np.ndarray, error: float) -> np.ndarray:
@@ -117,7 +125,7 @@ def simplify(weights: np.ndarray, error: float) -> np.ndarray:
 def distance_from_mean(exchange: Exchange, *, is_scaled: bool) -> float:
     """Return how far the received rows are from the usual mean, relative to the distance of the sent rows from it."""
     matrix = usual_means(exchange)[0]
-    mean = matrix @ exchange.sent
+    mean = distinct_rows(matrix) @ exchange.sent
     with np.errstate(all="ignore"):
         received = exchange.received / _fit_factors(exchange, matrix)[:, None] if is_scaled else exchange.received
         return float(np.sqrt(np.mean((received - mean) ** 2) / np.mean((exchange.sent - mean[0]) ** 2)))
@@ -177,7 +185,7 @@ def _rotation(size: int) -> np.ndarray:
 
 def _fit_factors(exchange: Exchange, matrix: np.ndarray) -> np.ndarray:
     """Return the median ratio of the received to the mixed entries that are well above their rounding."""
-    mixed = matrix @ exchange.sent
+    mixed = np.broadcast_to(distinct_rows(matrix) @ exchange.sent, exchange.received.shape)
     sizes = np.abs(mixed) / exchange.rounding
     are_large = sizes >= np.maximum(0.3 * sizes.max(1, keepdims=True), 1e-30)
     triples = zip(exchange.received, mixed, are_large, strict=True)
@@ -187,7 +195,7 @@ def _fit_factors(exchange: Exchange, matrix: np.ndarray) -> np.ndarray:
 def _test(exchange: Exchange, matrix: np.ndarray, factors: np.ndarray, error: float) -> Fit:
     with np.errstate(all="ignore"):
         received = exchange.received if np.all(factors == 1) else exchange.received / factors[:, None]
-        misfits = np.abs(received - matrix @ exchange.sent).max(0) / exchange.rounding
+        misfits = np.abs(received - distinct_rows(matrix) @ exchange.sent).max(0) / exchange.rounding
     return Fit(matrix, factors, error, np.where(misfits >= 0, misfits, np.inf))
 
 

@@ -51,6 +51,11 @@ class Optimizer(NamedTuple):
         ahead = self.momentum * self.is_nesterov
         return np.array([self.step_size * (1 + ahead), -self.step_size * ahead, self.momentum, -1])
 
+    @property
+    def gain(self) -> float:
+        """The factor by which the step multiplies rounding errors, beyond that of a usual step; at least 1."""
+        return max(1.0, float(1 + np.abs(self.coefficients()[:2]).sum()) / 3)
+
 
 class Outer(NamedTuple):
     """An outer step that fits."""
@@ -217,7 +222,7 @@ def _fit_weights(
     *earlier, (changes, move, rounding, _) = _read_rounds(channel, steps, previous, columns, OuterForm())
     memory = [*earlier[-1][0], earlier[-1][1][0]] if earlier else []
     terms = np.array([*changes, *memory]) / rounding
-    if terms.shape[1] > 2 * len(terms):
+    if terms.shape[1] > 2 * len(terms) and len(changes) <= mixing.MOST_SENDERS:
         weights = np.linalg.lstsq(terms.T, move[0] / rounding)[0][: len(changes)]
         if weights.sum():
             yield OuterForm(tuple(mixing.simplify(weights / weights.sum(), 1e-5).tolist()))
@@ -236,7 +241,7 @@ def _fit_optimizers(rounds: Sequence[Equation], form: OuterForm) -> Outer | None
         return float(np.sum((triangle @ optimizer.coefficients()) ** 2))
 
     def fits(optimizer: Optimizer) -> bool:
-        is_typical = cost(optimizer) <= terms.shape[1] * mixing.TYPICAL_ERROR**2
+        is_typical = cost(optimizer) <= terms.shape[1] * (optimizer.gain * mixing.TYPICAL_ERROR) ** 2
         return is_typical and all(np.all(misfits(each, optimizer) <= 1) for each in rounds)
 
     plain, nesterov = (_minimize(triangle, is_nesterov=kind) for kind in (False, True))
@@ -244,7 +249,7 @@ def _fit_optimizers(rounds: Sequence[Equation], form: OuterForm) -> Outer | None
     if not is_determined or abs(plain.optimizer.momentum) <= plain.error:
         norm = float(np.linalg.norm(triangle[:, 0])) + 1e-30
         bare = Optimizer(float(triangle[:, 0] @ triangle[:, 3]) / norm**2, 0.0, is_nesterov=False)
-        error = 1 / norm + IN_FLOAT32
+        error = _uncertainty(bare, cost(bare), norm)
         if not fits(bare) or error > mixing.COARSEST:
             return None
         optimizers = [bare._replace(step_size=_shorten(bare.step_size, error))] * is_determined
@@ -254,7 +259,8 @@ def _fit_optimizers(rounds: Sequence[Equation], form: OuterForm) -> Outer | None
         each for each in (nesterov, plain) if 0 < each.optimizer.momentum <= 1 + each.error and fits(each.optimizer)
     ]
     lowest = min((cost(each.optimizer) for each in found), default=0.0)
-    found = [each for each in found if cost(each.optimizer) <= lowest + 4]  # more than chance adds, by far
+    # The two kinds weigh the rounding errors differently, so even where both are right, their costs differ by a factor.
+    found = [each for each in found if len(rounds) <= 2 or cost(each.optimizer) <= 2 * lowest + 4]
     error = max((each.error for each in found), default=np.inf)
     return (
         Outer(form, [each.shorten() for each in found], found[0].optimizer, error) if error <= mixing.COARSEST else None
@@ -282,7 +288,16 @@ def _minimize(triangle: np.ndarray, *, is_nesterov: bool) -> _Estimate:
         residual = triangle @ Optimizer(size, momentum, is_nesterov).coefficients()
         size, momentum = np.clip([size, momentum] - np.linalg.lstsq(jacobian, residual)[0], -1e6, 1e6)
     smallest = np.linalg.svd(jacobian * [abs(size), 1], compute_uv=False)[-1]
-    return _Estimate(Optimizer(float(size), float(momentum), is_nesterov), float(1 / (smallest + 1e-30) + IN_FLOAT32))
+    found = Optimizer(float(size), float(momentum), is_nesterov)
+    return _Estimate(found, _uncertainty(found, np.sum((triangle @ found.coefficients()) ** 2), smallest + 1e-30))
+
+
+def _uncertainty(optimizer: Optimizer, cost: float, slope: float) -> float:
+    """Return the error of a fit whose residuals change by `slope` with its numbers.
+
+    More entries shrink its random part, but not the bias that comes from rounded terms on both sides.
+    """
+    return float(optimizer.gain / slope + min(cost / slope**2, 1 / slope * cost**0.5) + IN_FLOAT32)
 
 
 def _shorten(number: float, error: float) -> float:

@@ -17,6 +17,11 @@ MOST_TURNS = 6
 """Maximum number of points of the step-size schedule that are printed."""
 MOST_WEIGHTS = 2**22
 """Maximum number of weights in the `mixings` of a group."""
+BESIDE_HIDDEN_STEP = {
+    "never exchanged": "not exchanged between the optimiser's steps",
+    "each worker applies its own": "each worker gives its own to the optimiser",
+}
+"""{what is said of tensors without an exchange: what is known if the optimiser's step may contain one}."""
 
 
 def as_lines(description: Description, *, names_method: bool = True) -> list[str]:
@@ -165,6 +170,8 @@ def _describe_groups(label: str, groups: list[Group], description: Description) 
     job = description.job
     for group in groups[:MOST_GROUPS]:
         text = words.describe_group(group, job, of_gradients=label == "Gradients")
+        if description.hidden_step and not group.steps:
+            text = BESIDE_HIDDEN_STEP.get(text, text)
         if label == "Parameters" and group.steps and description.mixes_before_step:
             text += ", between the next backward pass and its step"
         if label == "Gradients" and group.steps and description.changes_grads_later:
@@ -198,9 +205,10 @@ def _list_oddities(description: Description) -> Iterator[str]:
         takes_outer_steps = group.outer and group.outer.form[:2] == ("equal", 0)
         if takes_outer_steps and not group.is_equal[group.steps].all():
             yield "The workers still differ after their outer steps."
-        custom = next(filter(None, description.find_notes("optimizer")), None)
-        if custom and not group.steps and not group.is_equal.all():
-            yield f"An exchange inside the step of {custom} is not seen, unless it makes the workers equal."
+        if description.hidden_step and not group.steps:
+            yield f"An exchange inside the step of {description.hidden_step} is not seen. {words.RECORD_STEP}."
+        elif description.is_seen_through:
+            yield f"The step of {description.custom_step} fits plain SGD, and any exchange in it is described."
     if skipped := description.find_steps("is_skipped", "is_idle"):
         yield f"The optimiser's step is skipped {_list_skips(skipped, job.num_workers)}."
     if leftovers := description.find_steps("has_leftover"):

@@ -40,7 +40,7 @@ def compare(
             "with `worker_weights`",
             [weights[each or slice(len(job.sizes[r]))] for r, each in enumerate(job.clients)],
         )
-    elif "worker_weights" in bound:
+    elif "worker_weights" in bound and "worker_weights" not in arguments:
         by, rows = "weighted by size", job.sizes
     else:
         by, rows = "with equal weights", [np.ones(len(sizes)) for sizes in job.sizes]

@@ -16,6 +16,7 @@ from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax._methods import given
 from elastic_jax._methods.start import init_key
 from elastic_jax.base import Algorithm, PyTree
+from proofs_check.implementations.exchanges import mixing
 from proofs_check.implementations.exchanges.recordings import WorkerSteps
 from proofs_check.implementations.exchanges.tensors import Tensor, Tensors
 
@@ -55,19 +56,23 @@ class Simulation(NamedTuple):
         )
 
 
-def simulate(build: Callable[..., Algorithm], num_workers: int, names: list[str], num_steps: int) -> Simulation:
+def simulate(
+    build: Callable[..., Algorithm], num_workers: int, names: list[str], num_steps: int, num_entries: int = 0
+) -> Simulation:
     """Run a method for `num_steps`, or as many as fit into `MOST_BYTES`.
 
     Args:
         build: makes the method from an oracle, with `SPY` as its optimiser.
         num_workers: n.
-        names: the names of the tensors. Each gets enough entries to determine an n × n matrix.
+        names: the names of the tensors.
         num_steps: the number of steps.
+        num_entries: the entries of the job. Each tensor gets enough to determine an n × n matrix, but with
+            many workers no more than the job has.
 
     Raises:
         ValueError: the method's workers do not all take a step of their optimisers on given gradients.
     """
-    side = max(SMALLEST_SIDE, math.isqrt(2 * num_workers) + 1)
+    side = max(SMALLEST_SIDE, math.isqrt(min(2 * num_workers, max(2 * mixing.MANY, num_entries))) + 1)
     size = side**2
     tensors = Tensors([Tensor(name, "parameter", "float64", (side, side), size, size, None) for name in sorted(names)])
     num_steps = min(num_steps, MOST_BYTES // (24 * num_workers * size * len(names)))

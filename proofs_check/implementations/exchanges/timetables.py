@@ -164,8 +164,11 @@ def scan_rounds(rounds: Rounds, progress: Progress) -> tuple[Evidence, Course]:
     return evidence, Course(distances_sq, updates_sq, is_constant, is_constant, starts_equal=True)
 
 
-def split(evidence: Evidence, numbers: np.ndarray) -> list[np.ndarray]:
-    """Group tensors so that none is exchanged in a step in which another of its group is kept."""
+def split(evidence: Evidence, numbers: np.ndarray, is_trained: np.ndarray) -> list[np.ndarray]:
+    """Group tensors so that none is exchanged in a step in which another of its group is kept.
+
+    Parameters that are equal anyway fit the timetable of any buffers, so they join those only if they share it.
+    """
     moved, kept = evidence.moved.T[numbers], evidence.kept.T[numbers]
     groups: list[tuple[list[int], np.ndarray, np.ndarray]] = []
     for place in np.argsort(-(moved.sum(1) + kept.sum(1)), kind="stable"):
@@ -177,7 +180,13 @@ def split(evidence: Evidence, numbers: np.ndarray) -> list[np.ndarray]:
                 break
         else:
             groups.append(([numbers[place]], moved[place].copy(), kept[place].copy()))
-    return [np.sort(members) for members, _, _ in groups]
+    found = []
+    for members, any_moved, _ in groups:
+        listed = np.sort(members)
+        trained, others = listed[is_trained[listed]], listed[~is_trained[listed]]
+        is_borrowed = len(trained) and np.any(any_moved & ~evidence.moved[:, trained].any(1))
+        found += [trained, others] if is_borrowed else [listed]
+    return found
 
 
 def find_period(steps: list[int], is_blind: np.ndarray) -> Period | None:

@@ -3,7 +3,6 @@
 The method is watched too, and the two descriptions are compared. If the method's own exchange is neither a mixing nor
 an outer step, as with compression, the job's updates are replayed through it instead.
 
-If no fit explains the method itself, the job's updates are replayed through it.
 Gradients that no mixing fits are undecided if the workers stay equal. Changes that
 equal workers all make alike, as in Lookahead, are not judged. In federated rounds, all
 float tensors count.
@@ -84,7 +83,7 @@ def _compare_steps(
     period = bound["period"] if isinstance(bound.get("period"), int) else min(num_steps, 64)
     prior = description.prior_steps or 0
     num_shown = (bound.get("first_exchange") or 0) + 5 * period + 1
-    simulated = simulation.simulate(build, job.num_workers, names, prior + num_steps + num_shown)
+    simulated = simulation.simulate(build, job.num_workers, names, prior + num_steps + num_shown, len(job.tensors.eps))
     if prior + 1 >= len(simulated.rows):
         return ExchangeFindings(
             doubts=[f"the recording begins after {prior} steps, too late to run the method that far"]
@@ -143,6 +142,10 @@ def _explain_no_exchange(description: Description, method: Description, outcome:
 def _conclude(description: Description, name: str, outcome: ExchangeFindings) -> JobVerdict:
     noun = "round" if isinstance(description.job, Rounds) else "step"
     first = instead = None
+    if description.not_finite == "exchange":
+        outcome.differences.append((description.num_steps, "its exchange turns finite parameters into NaN or infinity"))
+    elif description.not_finite:
+        outcome.doubts.append(f"the first {description.num_steps} {noun}s agree, but then the job is not finite")
     if outcome.differences:
         first, reason = min(outcome.differences, key=lambda each: each[0])
         instead = " ".join(report.describe_exchanges(description))

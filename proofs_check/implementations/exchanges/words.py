@@ -5,13 +5,14 @@ from collections.abc import Iterable, Sequence
 import numpy as np
 
 from elastic_jax._io.units import as_count
-from proofs_check.implementations.exchanges import matrices, outer
+from proofs_check.implementations.exchanges import matrices, mixing, outer
 from proofs_check.implementations.exchanges.groups import Group
 from proofs_check.implementations.exchanges.recordings import Rounds, WorkerSteps
 
 MOST_LISTED = 8
 """Maximum number of steps, workers or weights in a list."""
 NEAR_MEAN = 0.05
+RECORD_STEP = "Call `record_step` inside it, with the parameters before and after the local update"
 
 
 def describe_group(group: Group, job: WorkerSteps | Rounds, *, of_gradients: bool = False) -> str:
@@ -35,14 +36,12 @@ def describe_group(group: Group, job: WorkerSteps | Rounds, *, of_gradients: boo
         clauses[0] += _describe_factors(group)
     if group.mixes_earlier:
         clauses[0] += ", of the parameters from before the step"
+    if clauses and (num_others := len(group.unexplained) + len(group.undetermined)):
+        clauses[0] = f"an exchange; in {len(group.steps) - num_others} of {len(group.steps)}, {clauses[0]}"
     is_partial = bool(clauses) or bool(group.unexplained and group.undetermined)
     for steps, verdict, reason in (
         (group.unexplained, "unexplained", _explain_misfit(group, of_gradients=of_gradients)),
-        (
-            group.undetermined,
-            "undetermined",
-            "the sample has too few entries, or the workers differ by little more than rounding",
-        ),
+        (group.undetermined, "undetermined", _explain_doubt(job)),
     ):
         where = f" {preposition} {list_steps(steps, noun)}" if is_partial and steps else ""
         clauses += [f"{verdict}{where}: {reason}"] if steps else []
@@ -120,6 +119,14 @@ def _explain_misfit(group: Group, *, of_gradients: bool) -> str:
         distance = group.distance_from_mean or 0.0
         return f"it misses the mean by {100 * distance:.2g} % of the workers' spread, as in a lower precision"
     return "no mixing fits" if of_gradients else "no mixing fits, and no outer step with a fixed size and momentum"
+
+
+def _explain_doubt(job: WorkerSteps | Rounds) -> str:
+    num_senders = max(map(len, job.sizes)) if isinstance(job, Rounds) else job.num_workers
+    many = f"the weights of more than {mixing.MOST_SENDERS} senders are not fitted, " * (
+        num_senders > mixing.MOST_SENDERS
+    )
+    return f"{many}the sample has too few entries, or the workers differ by little more than rounding"
 
 
 def _describe_outer(found: outer.Outer, job: WorkerSteps | Rounds, num_rounds: int) -> str:
