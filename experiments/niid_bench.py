@@ -9,7 +9,7 @@ The set-up follows the code of the authors, Xtra-Computing/NIID-Bench, and of Aa
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
-from functools import cache
+from functools import cache, lru_cache
 from pathlib import Path
 from typing import Any
 
@@ -74,13 +74,14 @@ def measure(config: Config, run_dir: Path) -> Results:
     rows = [Row(title, VARIANTS[title], momentum=config.momentum) for title in config.methods]
     rows += table_rows.added(config.momentum)
     load = cache(config.load)
+    problem = lru_cache(len(config.seeds))(lambda name, split, seed: build_problem(config, load(name), split, seed))
 
     def of_cell(name: str, split: str, row: Row) -> Result:
         points = _points(config, row)
 
         def of_seed(seed: int) -> record.Arrays:
             piece = f"{row.name}_{Path(name).stem}_{split}_{seed}"
-            return record.kept(run_dir, piece, lambda: train(config, row, load(name), split, points, seed))
+            return record.kept(run_dir, piece, lambda: train(config, row, problem(name, split, seed), points, seed))
 
         measured = record.stack(jobs.each(of_seed, config.seeds))
         best = int(np.argmax(measured["accuracy"][:, :, -1].mean(axis=0)))
@@ -107,15 +108,17 @@ def _points(config: Config, row: Row) -> list[table_rows.Point]:
     return [{"proximal": mu} for mu in config.proximals] if row.title == "FedProx" else [{}]
 
 
-def train(
-    config: Config, row: Row, dataset: data.Dataset, split: str, points: list[table_rows.Point], seed: int
-) -> record.Arrays:
-    """Return {accuracy: float[len(points), rounds + 1]}. A method without local epochs gets as many gradients."""
+def build_problem(config: Config, dataset: data.Dataset, split: str, seed: int) -> base.Problem:
+    """Return the network on one split."""
     options: dict[str, Any] = {"is_standardized": False} if config.network == "lenet" else {}
     options |= (
         {"split": "dirichlet_balanced", "alpha": config.concentration} if split == "dirichlet" else {"split": split}
     )
-    problem = config.problem(dataset, is_augmented=dataset.name == "cifar10", seed=seed, **options)
+    return config.problem(dataset, is_augmented=dataset.name == "cifar10", seed=seed, **options)
+
+
+def train(config: Config, row: Row, problem: base.Problem, points: list[table_rows.Point], seed: int) -> record.Arrays:
+    """Return {accuracy: float[len(points), rounds + 1]}. A method without local epochs gets as many gradients."""
     num_gradients = config.epochs * int(np.sum(-(-np.asarray(problem.data.sizes) // config.batch_size)))
     wanted: dict[str, Any] = {
         "worker_weights": np.asarray(problem.data.sizes).tolist(),

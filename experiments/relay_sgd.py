@@ -154,7 +154,7 @@ def batches_of(config: Config, row: Row, problem: base.Problem) -> table_rows.Ba
     epoch = table_rows.steps_for(np.sum(problem.data.sizes) / config.batch_size, build_plain(0.1), problem)
     num_steps = num_updates = config.epochs * epoch
     if row.checksum and row.takes("optimizer"):  # an asynchronous method's optimisers count fewer
-        params = problem.init(jax.random.key(0))
+        params = table_rows.start(problem, 0)
         num_updates = run.num_updates(partial(build_plain, 0.1), params, problem.data, num_steps=num_steps)
 
     is_scheduled = True

@@ -3,7 +3,7 @@
 import inspect
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -13,7 +13,7 @@ import numpy as np
 import optax
 from jax import Array
 
-from elastic_jax import algorithms, base, data, metrics, problems, run, stacked
+from elastic_jax import algorithms, base, data, dry_run, metrics, problems, run, stacked
 from elastic_jax._core import by_name, registry
 from elastic_jax._io import files
 from elastic_jax.run import _launch, _sweeps
@@ -112,10 +112,15 @@ def added(momentum: float) -> list[Row]:
     return [of_variant(variant) for variant in jobs.options.get().algorithms]
 
 
+def start(problem: base.Problem, seed: int) -> base.Params:
+    """Return the initial parameters of a seed. A dry run needs only their shapes."""
+    key = runs.key_of(0, seed)
+    return dry_run.ones(jax.eval_shape(partial(problem.init), key)) if dry_run.recorder() else problem.init(key)
+
+
 def steps_for(num_gradients: float, algorithm: base.Algorithm, problem: base.Problem) -> int:
     """Return the number of steps in which a method's workers compute so many gradients together."""
-    params = problem.init(jax.random.key(0))
-    return max(1, int(num_gradients / base.num_active(algorithm, params, problem.data)))
+    return max(1, int(num_gradients / base.num_active(algorithm, start(problem, 0), problem.data)))
 
 
 class Batches:
@@ -133,7 +138,7 @@ class Batches:
 
     def train(self, points: Sequence[Point], shards: base.PyTree, seed: int) -> record.Arrays:
         """Return {steps: int[m], accuracy: float[len(points), m]}. The last step is the end, if that was measured."""
-        params, key = self._problem.init(runs.key_of(0, seed)), runs.key_of(1, seed)
+        params, key = start(self._problem, seed), runs.key_of(1, seed)
         first = self._concrete(**points[0])
         names = list(points[0])
         if len(points) == 1 or _sweeps._traceable_names(self._build, points[0], params, shards, names) != names:

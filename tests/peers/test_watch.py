@@ -465,7 +465,7 @@ def test_a_rule_of_the_buffers_is_not_one_of_the_parameters(tmp_path):
             optimizer.step()
             if t == 9:
                 torch._foreach_mul_([param.data for param in net.parameters()], 0.9)
-    assert says(describe(tmp_path), "Parameters: equal on all workers, … after step 9 …\nBuffers … a copy of worker 0")
+    assert [line.split(",")[0] for line in describe(tmp_path).splitlines() if "a copy of" in line] == ["Buffers"]
     assert exit_status("check", tmp_path, "--algorithm", "DDP") == 0
 
 
@@ -486,7 +486,7 @@ def test_a_skipped_step_under_fsdp2(tmp_path, set_to_none, monkeypatch):
                 optimizer.step()
     finally:
         torch.distributed.destroy_process_group()
-    assert says(describe(tmp_path), "8 steps … skipped in steps 3 and 4")
+    assert all(words in describe(tmp_path) for words in ("8 steps", "skipped in steps 3 and 4"))
 
 
 @pytest.mark.parametrize("cause", ["FSDP1", "ZeRO", "CUDA graph"])

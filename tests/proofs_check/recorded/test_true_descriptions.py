@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("as_users_run")]
 
 
 def draw(seed):
-    """Return the options of a job, its exchange, its period, its matrix or outer optimiser, and the flags of its method."""
+    """Return a job's options, exchange and period, its matrix or outer optimiser, and the flags of its method."""
     random = np.random.default_rng(seed)
 
     def choose(*values):

@@ -12,7 +12,7 @@ DESCRIPTION = f"{8 * PERIOD + 1} steps, 4 tensors. Parameters: every {PERIOD} st
 
 
 def train(folder: Path) -> None:
-    """Record the job, with fused AdamW and a scaler. After its first step, a call that waits for the GPU is an error."""
+    """Record the job, with fused AdamW and a scaler. After the first step, waiting for the GPU is an error."""
     device = "cuda" if torch.cuda.is_available() else "cpu"
     torch.manual_seed(0)
     first = torch.nn.Sequential(torch.nn.Linear(32, 64), torch.nn.ReLU(), torch.nn.Linear(64, 10)).to(device)
