@@ -116,11 +116,11 @@ def test_a_recording_is_read_whole_and_judged_as_before(archive, name, unpacked,
 
 @pytest.mark.parametrize("make", [presets.fedavg, presets.fedadam])
 def test_the_changelog_upgrades_a_state_of_fedavg_that_flax_has_saved(make):
-    """Version 0.2.0 had all fields but the last."""
+    """Version 0.2.0 had all fields but the last two."""
     algorithm = make(trajectories.QUADRATIC, num_workers=2, period=2)
     template, *_, state = trajectories.follow(algorithm, np.eye(2), 2, np.zeros(2))[0]
     fields = serialization.to_state_dict(state)
-    del fields["last_average"]
+    del fields["last_average"], fields["shuffles"]
     names = {"template": template, "saved": serialization.msgpack_serialize(fields)}
     changelog = (Path(__file__).parents[2] / "CHANGELOG.md").read_text(encoding="utf-8")
     exec(changelog.partition("### Named tuples")[2].split("```")[1].removeprefix("python"), names)
