@@ -129,7 +129,7 @@ install-peers: $(VENV)/pytorch/.installed
 	$(WITH_PEERS) $(BIN)/python -c 'import torch, transformers, accelerate, flwr.server, torchft'
 
 test-pytorch: install-peers  ## the examples for users of PyTorch
-	$(WITH_PEERS) $(KEPT) $(BIN)/python -m pytest -q tests/presets/test_from_pytorch.py 'tests/repository/test_readme.py::test_the_commands_run[check]'
+	$(WITH_PEERS) $(KEPT) $(BIN)/python -m pytest -q tests/presets/test_from_pytorch.py
 
 test-peers: install-peers  ## real PyTorch, torchft and Flower give the same parameters as the presets; their jobs, Trainer's and accelerate's are described
 	$(WITH_PEERS) $(QUICK) $(KEPT) $(BIN)/python -m pytest -q tests/peers $(ARGS)

@@ -627,6 +627,7 @@ def client_accuracy(problem: Problem, every: int, *, summary: str = "each") -> M
         ValueError: the problem's test examples have no owners.
     """
     arguments.one_of("summary", summary, accuracies.SUMMARIES)
+    arguments.positive_integer("every", every)
     problem = accuracies.check_owners(_check_problem(problem))
     return metric(_OfModel(_client_accuracy, problem=problem, summary=summary), every)
 

@@ -39,8 +39,8 @@ ANSWER = (
 )
 CAPTION = (
     "An update waits for K gradients; K-sync then stops the other workers, and K-async lets them continue. exp(1): "
-    "compute times are exponential, with a mean of 1 s. The curves omit seeds that end at guessing; the differences "
-    "include them."
+    "compute times are exponential, with a mean of 1 s. The curves omit seeds that end at guessing, and the "
+    "differences omit a K that has such a seed."
 )
 CLOCKS: Mapping[str, clocks.Clock] = {
     "exponential": clocks.exponential(),
@@ -261,7 +261,7 @@ def claims(results: Results, config: Config) -> Iterator[Claim]:
             id="accuracy_against_compared",
         )
         yield claim(
-            f"{text}; the best K",
+            f"{text}; of all K, the one that tells most against the claim",
             gains(rows, config.fixed, config),
             between(-POINT, None),
             config.fixed,
@@ -317,10 +317,10 @@ def has_learnt(row: Result) -> np.ndarray:
 
 
 def plot(results: Results, config: Config) -> Figure:
-    """Draw training loss and test error over time, and what AdaSync gains: a row for each clock and server."""
+    """Draw training loss, test error and K over time, and what AdaSync gains: a row for each clock and server."""
     groups = results.by("clock", "waiting")
-    figure, axes = figures.panels(len(groups), 3, height=1.9 * len(groups) + 0.8, sharex="col")
-    for (left, middle, right), ((clock, waiting), rows) in zip(axes, groups.items(), strict=True):
+    figure, axes = figures.panels(len(groups), 4, height=1.9 * len(groups) + 0.6)
+    for (left, middle, awaited, right), ((clock, waiting), rows) in zip(axes, groups.items(), strict=True):
         looks = [*figures.CURVES[: len(config.fixed)], {"color": "black"}]  # the last is AdaSync
         notes = []
         for row, look in zip(rows, looks, strict=True):
@@ -332,18 +332,24 @@ def plot(results: Results, config: Config) -> Figure:
                 notes.append(f"{label(row)}: {shown.sum()} of {len(shown)} seeds")
         left.set(title=f"{WAITING[waiting]}, {TITLES[clock]}", ylabel="training loss")
         middle.set(ylabel="test error (%)")
+        adasync = rows.only(K=ADASYNC)
+        figures.draw(awaited, adasync["seconds"][0, 1:], bands.of_mean(adasync["awaited"][:, 1:]), color="black")
+        awaited.set(xlabel="simulated seconds", ylabel="K of AdaSync")
         for axis in (left, middle):
             axis.set(xlabel="simulated seconds", xscale="log")
             figures.plain_decades(axis, which="x")
             axis.text(0.97, 0.97, "\n".join(notes), transform=axis.transAxes, ha="right", va="top", size="small")
 
-        names = map(label, rows.rows[:-1])
-        colors = [look["color"] for look in looks[:-1]]
-        text = "mean accuracy, AdaSync\nminus fixed K (points)"
-        panels.differences(right, gains(rows, config.fixed, config), names, text, color=colors)
+        # a seed that has diverged would set the scale
+        pairs = [
+            (row, look["color"]) for row, look in zip(rows.rows[:-1], looks, strict=False) if has_learnt(row).all()
+        ]
+        if pairs:
+            stable, colors = zip(*pairs, strict=True)
+            differences = gains(rows, tuple(row["K"] for row in stable), config)
+            text = "mean accuracy, AdaSync\nminus fixed K (points)"
+            panels.differences(right, differences, map(label, stable), text, color=colors)
 
-    means = np.concatenate([gains(rows, config.fixed, config).mean(axis=0) for rows in groups.values()])
-    axes[0, -1].set_xlim(min(means.min(), 0) - 2 * POINT, max(means.max(), 0) + 2 * POINT)
     figures.legend(figure, axes, columns=len(config.fixed) + 2)
     return figure
 

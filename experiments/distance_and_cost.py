@@ -31,7 +31,7 @@ from scipy import stats
 from elastic_jax import algorithms, compressors, delays, drops, figures, metrics, reads
 from elastic_jax._reports.console import report
 from elastic_jax.base import Problem
-from experiments.parts import arrangements, images, jobs, record, runs, tables
+from experiments.parts import arrangements, images, jobs, panels, record, runs, tables
 from experiments.parts.experiment import Result, Results, experiment, question_of
 from experiments.parts.judging import Claim, listed
 
@@ -40,9 +40,10 @@ ANSWER = (
     "Roughly. With SGD and momentum, both α²B² and C rank the costs; with AdamW, neither does well. Only with plain "
     "SGD is C within a factor of 4 of at least 80 % of the large costs."
 )
+LOWEST_DRAWN = 1e-4
 CAPTION = (
-    "A point is a setting, with one of three models, three optimisers and two splits. Below 0, it ends ahead of its "
-    "synchronous twin. In the grey area, C is within a factor of 4."
+    "A point is the mean of a setting, with one of three models and two splits. Those that end less than 10⁻⁴ behind "
+    "their synchronous twin, or ahead of it, are drawn at 10⁻⁴. In the grey area, C is within a factor of 4."
 )
 
 LEAST_CORRELATION = 0.7
@@ -245,20 +246,26 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
 
 
 def plot(results: Results, _: Config) -> Figure:
-    """Draw the excess against each predictor."""
-    figure, (axes,) = figures.panels(1, 2, height=3.9, sharey=True)
-    rows = finite(results)
-    labels = "squared distance α²B²", "squared distance weighted by curvature, C"
-    for axis, name, label in zip(axes, PREDICTORS, labels, strict=True):
-        axis.axhline(0, color=figures.GREY, linewidth=0.6)
-        for index, (family, some) in enumerate(rows.groups("family")):
-            look = {"color": figures.CURVES[index]["color"], "marker": (*figures.MARKERS, "*")[index]}
-            axis.scatter(some[name].mean(axis=0), some["excess"].mean(axis=0), 9, label=family, linewidths=0, **look)
-        axis.set(xlabel=label, xscale="log")
-        axis.set_yscale("symlog", linthresh=1e-3)
-    estimates = np.geomspace(*axes[1].get_xlim())
-    axes[1].fill_between(estimates, estimates / FACTOR, estimates * FACTOR, color="0.9", zorder=0)
-    axes[0].set_ylabel("loss minus the twin's")
+    """Draw the excess against each predictor, with a column for each optimiser."""
+    by_optimizer = finite(results).by("optimiser")
+    figure, axes = figures.panels(2, len(by_optimizer), height=5.0, sharey=True, sharex="row")
+    families = list(results.by("family"))
+    looks = [*panels.LOOKS, {"color": figures.GREY, "marker": "*"}]
+    labels = "squared distance α²B²", "weighted by curvature, C"
+    for column, (optimizer, rows) in zip(axes.T, by_optimizer.items(), strict=True):
+        for axis, name, label in zip(column, PREDICTORS, labels, strict=True):
+            for family, some in rows.groups("family"):
+                excess = np.maximum(some["excess"].mean(axis=0), LOWEST_DRAWN)
+                look = looks[families.index(family) % len(looks)]
+                axis.scatter(some[name].mean(axis=0), excess, 12, label=family, linewidths=0, **look)
+            axis.set(xlabel=label, xscale="log", yscale="log")
+        column[0].set_title(optimizer)
+    estimates = np.geomspace(*axes[1, 0].get_xlim())
+    for axis in axes[1]:
+        axis.set(xlim=axis.get_xlim(), ylim=axis.get_ylim())
+        axis.fill_between(estimates, estimates / FACTOR, estimates * FACTOR, color="0.9", zorder=0)
+    for axis in axes[:, 0]:
+        axis.set_ylabel("loss minus the twin's")
     figures.legend(figure, axes, columns=4)
     return figure
 

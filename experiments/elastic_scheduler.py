@@ -339,9 +339,11 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
 
 def plot(results: Results, config: Config) -> Figure:
     """Draw the time that each scheduler saves over waiting for all layers, and the accuracy that it costs."""
-    figure, [[left, right]] = figures.panels(1, 2, height=1.5 + 0.2 * len(settings(config)), sharey=True)
+    figure, [[left, right]] = figures.panels(
+        1, 2, height=1.5 + 0.2 * len(settings(config)), sharey=True, width_ratios=(2, 1)
+    )
     schedulers, names, gains = elastic(results)
-    panels.differences(right, gains, names, "test accuracy minus synchronous SGD's (points)")
+    panels.differences(right, gains, names, "test accuracy minus\nsynchronous SGD's (points)")
     for rho, look in zip(config.ratios, panels.LOOKS, strict=False):
         plain, crossed = (results.only(kind=kind)[f"time_{rho:g}"] for kind in (PLAIN, CROSSED))
         times = np.column_stack([schedulers[f"time_{rho:g}"], np.full(len(gains), crossed)])

@@ -50,8 +50,8 @@ from experiments.parts.judging import PAPER, POINT, Claim, between, claim, claim
 QUESTION = question_of(__doc__)
 ANSWER = "Yes: a CNN gains 10 points of accuracy at top 1 %, and 3 at top 10 %, but only half a point at top 30 %."
 CAPTION = (
-    "Only the top k entries of an update are written, and a read may miss the last τ writes. B is the distance ‖x − v‖"
-    " divided by the step size. The regression is on the digits."
+    "That data set is the CNN's; the regression is on the digits. Only the top k entries of an update are written, and "
+    "a read may miss the last τ writes."
 )
 CNN = "CNN"
 CONVEX = "softmax regression"
@@ -395,35 +395,34 @@ def table(results: Results, _: Config) -> list[tables.Titled]:
 
 
 def plot(results: Results, config: Config) -> Figure:
-    """Draw maps over k and τ of the gain and of B on the regression, and below them the gain of the network."""
+    """Draw a map over k and τ of the gain on the regression, and beside it the gain of the network."""
     convex = results.where(problem=CONVEX)
     network = results.where(problem=CNN, fraction=config.sparse)
-    height = max(2.2 if convex else 2.6, 0.17 * len(names(network)))  # of a row, with room for each label
-    figure, axes = figures.panels(1 + bool(convex), 2, height=height * (1 + bool(convex)))
+    figure, (axes,) = figures.panels(1, 1 + bool(convex), height=max(2.8, 0.8 + 0.17 * len(names(network))))
     if convex:
-        with_feedback = convex.where(memory=True)
-        draw_map(
-            axes[0, 0], with_feedback, np.exp(advantage(convex).mean(axis=0)), "f − f* without / with error feedback"
-        )
-        draw_map(axes[0, 1], with_feedback, np.sqrt((with_feedback["B"] ** 2).mean(axis=0)), "B with error feedback")
-    axis = figures.merged(figure, axes[-1])
-    text = "CNN: test accuracy with minus without error feedback (points)"
-    panels.differences(axis, 100 * advantage(network, "test_accuracy"), names(network), text, color=figures.COLORS[0])
-    figures.legend(figure, axis, columns=1)
+        draw_map(axes[0], convex.where(memory=True), np.exp(advantage(convex).mean(axis=0)))
+    text = "test accuracy gained by\nerror feedback (points)"
+    panels.differences(
+        axes[-1], 100 * advantage(network, "test_accuracy"), names(network), text, color=figures.COLORS[0]
+    )
+    axes[-1].set_title("CNN")
+    figures.legend(figure, axes[-1], columns=1)
     return figure
 
 
-def draw_map(axis: Axes, own: Results, values: np.ndarray, title: str) -> None:
+def draw_map(axis: Axes, own: Results, values: np.ndarray) -> None:
     """Draw a cell with its value for each k and τ."""
     rows = own.by("fraction")
     columns = own.by("delay")
     cells = values.reshape(len(rows), len(columns))
-    axis.imshow(cells, cmap="Blues", norm="log", alpha=0.55, aspect="auto")
+    image = axis.imshow(cells, cmap="Blues", norm="log", aspect="auto")
+    axis.figure.colorbar(image, ax=axis, label="factor by which error feedback\nlowers f − f*")
     for (row, column), value in np.ndenumerate(cells):
-        axis.text(column, row, f"{value:.3g}" if value < 100 else f"{value:.0f}", ha="center", va="center")
+        text, color = f"{value:.3g}" if value < 100 else f"{value:.0f}", "white" if image.norm(value) > 0.6 else "black"
+        axis.text(column, row, text, ha="center", va="center", color=color, size="small")
     axis.set_xticks(range(len(columns)), [str(delay)[:4] for delay in columns])
     axis.set_yticks(range(len(rows)), [f"{100 * fraction:g}" for fraction in rows])
-    axis.set(title=f"regression: {title}", xlabel="delay τ (writes)", ylabel="top k (%)")
+    axis.set(title="regression on digits", xlabel="delay τ (writes)", ylabel="top k (%)")
     axis.grid(visible=False)
 
 

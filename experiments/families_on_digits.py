@@ -45,6 +45,7 @@ from experiments.parts.judging import Claim, at_least
 from experiments.parts.labels import Labels
 
 QUESTION = question_of(__doc__)
+CAPTION = "A CNN on digits. The bands are the range over seeds."
 ANSWER = "All are equally accurate; local SGD sends a quarter of the bits, compression with error feedback a fifteenth."
 
 STEP_LENGTHS: Mapping[str, float] = {"demo_sgd": 1e-3}
@@ -307,7 +308,7 @@ def save_metrics(rows: list[Row], path: Path) -> None:
 
 def plot(rows: list[Row], config: Config, path: Path, size: str = "small") -> None:
     """Draw loss against gradients and against bits, and below them each row's B next to its bound."""
-    drawing.save(partial(draw, rows, config), path, question=QUESTION, size=size, config=config)
+    drawing.save(partial(draw, rows), path, question=QUESTION, size=size, config=config)
 
 
 def draw_folder(config: Config, run_dir: Path) -> Figure:
@@ -337,7 +338,7 @@ def draw_folder(config: Config, run_dir: Path) -> Figure:
                 second_moment=0,
             )
         )
-    return draw(rows, config)
+    return draw(rows)
 
 
 def _read_columns_by_label(path: Path) -> record.Arrays:
@@ -348,7 +349,7 @@ def _read_columns_by_label(path: Path) -> record.Arrays:
     }
 
 
-def draw(rows: list[Row], config: Config) -> Figure:
+def draw(rows: list[Row]) -> Figure:
     """Return the figure of `plot`."""
     heights = (2.2, 0.75 + 0.19 * len(rows))  # inches
     figure = figures.panels(1, 1, height=0.5 + sum(heights))[0]
@@ -379,7 +380,6 @@ def draw(rows: list[Row], config: Config) -> Figure:
     constants.set_yticks(range(len(rows)), [row.title for row in rows])
     # leave room for the samples of the curves
     constants.tick_params(axis="y", length=0, pad=5 * matplotlib.rcParams["font.size"])
-    figure.suptitle(f"CNN on digits, mean and range of {config.num_seeds} seeds.")
     return figure
 
 

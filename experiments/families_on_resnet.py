@@ -31,7 +31,7 @@ from matplotlib.figure import Figure
 import proofs_check
 from elastic_jax import algorithms, base, compressors, figures, metrics, reads
 from elastic_jax._reports.console import report
-from experiments.parts import arrangements, baselines, images, jobs, recipe, record, runs, sweeps, tables
+from experiments.parts import arrangements, baselines, images, jobs, panels, recipe, record, runs, sweeps, tables
 from experiments.parts.experiment import Result, Results, experiment, question_of, whole_table
 from experiments.parts.judging import POINT, Claim, listed
 from experiments.parts.labels import Labels
@@ -45,6 +45,7 @@ ANSWER = (
     "stay within their bounds."
 )
 CAPTION = (
+    "ResNet-20, for 15 epochs at size small, with one seed. The lines are the two baselines. "
     "Top 10 % and 30 %: a shared memory with sparse writes. The control has the step size and momentum of the "
     "asynchronous runs. x is the global model, and v a worker's view of it. The bound adds up the updates that a view "
     "misses. It is not α²B², and no convergence theorem here covers momentum."
@@ -241,29 +242,28 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
 
 def plot(results: Results, _: Config) -> Figure:
     """Draw the final accuracy against the traffic, and each run's distance against its bound by missed updates."""
-    figure, (left, right) = figures.flat_panels(2, height=3.0)
-    colors = dict(zip(results.by("step_size", "momentum"), itertools.cycle(figures.COLORS)))
-    for (step_size, momentum), color in colors.items():
-        left.plot([], [], "o", color=color, label=f"α = {step_size:g}, momentum {momentum:g}")
-
-    def color_of(row: Result) -> str:
-        return colors[row["step_size"], row["momentum"]]
-
-    for row in results:
-        point = row["gigabytes"][0, -1], row["accuracy"]
-        is_below = row["method"] == CONTROL or row["method"].startswith("top")  # so that the labels do not overlap
-        offset = -11 if is_below else 5
-        left.plot(*point, "o", color=color_of(row))
-        left.annotate(LABELS[row["method"]], point, (0, offset), textcoords="offset points", ha="center", size="small")
-    left.set(xlabel="gigabytes sent by all workers", ylabel="final test accuracy (%), one seed", xscale="log")
-    left.margins(0.3, 0.12)
-    figures.plain_decades(left, which="x")
+    figure, [[left, middle, right]] = figures.panels(1, 3, height=3.0, sharey=True, width_ratios=(3, 2, 2))
     names = [LABELS[row["method"]] for row in results]
-    right.barh(names, results["bound in updates"], color="0.85", label="bound by missed updates")
-    right.barh(names, results["distance in updates"], 0.4, color=list(map(color_of, results)))
-    right.set_xlabel("distance ‖x − v‖, in updates")
-    right.invert_yaxis()
-    figures.legend(figure, [left, right], columns=3)
+    looks = dict(zip(results.by("step_size", "momentum"), itertools.cycle(panels.LOOKS)))
+    for place, row in enumerate(results):
+        step_size, momentum = setting = row["step_size"], row["momentum"]
+        left.plot(
+            row["accuracy"], place, linestyle="", label=f"α = {step_size:g}, momentum {momentum:g}", **looks[setting]
+        )
+        middle.plot(row["gigabytes"][0, -1], place, linestyle="", **looks[setting])
+        if row["method"] in (DDP, CONTROL):
+            pattern = "-" if row["method"] == DDP else "--"
+            left.axvline(row["accuracy"], color="0.3", linestyle=pattern, linewidth=0.7, label=row["method"])
+        if not row["bound in updates"]:
+            right.annotate("0", (0, place), (3, 0), textcoords="offset points", va="center", size="small")
+    right.barh(range(len(names)), results["bound in updates"], color="0.85", label="bound by missed updates")
+    right.barh(range(len(names)), results["distance in updates"], 0.4, color="0.2", label="measured")
+    left.set_yticks(range(len(names)), names)
+    left.set(xlabel="final test accuracy (%)", ylim=(len(names) - 0.5, -0.5))
+    middle.set(xlabel="gigabytes sent", xscale="log")
+    figures.plain_decades(middle, which="x")
+    right.set_xlabel("‖x − v‖, in updates")
+    figures.legend(figure, [left, right], columns=4)
     return figure
 
 

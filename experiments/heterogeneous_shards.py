@@ -331,11 +331,11 @@ def plot(results: Results, _: Config) -> Figure:
         (axes[1, 1], budgeted, "workers", "test accuracy of workers", "equal bits, before communicating"),
     ):
         for (kind, period, method), rows in panel_rows.groups("kind", "period", "method"):
-            color = figures.COLORS[("synchronous", *KINDS).index(kind)]
+            look = figures.CURVES[("synchronous", *KINDS).index(kind)]
             marker = figures.MARKERS[list(results.where(kind=kind).by("period")).index(period)]
             zeta_sq = rows["zeta_sq"].mean(axis=0)
             band = bands.of_mean(rows[value]) if value == "above" else bands.of_accuracy(rows[value])
-            figures.draw(axis, zeta_sq, band, color=color, marker=marker, label=method)
+            figures.draw(axis, zeta_sq, band, marker=marker, label=method, **look)
         axis.set(xscale="log", xlabel="heterogeneity ζ²", ylabel=label, title=title)
     figures.legend(figure, axes, columns=4)
     return figure

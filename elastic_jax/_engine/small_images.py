@@ -198,7 +198,7 @@ def _channel_sums(equation: JaxprEqn) -> Form | None:
 
     def add_rows(images: Array) -> Array:
         rows = lax.collapse(lax.collapse(images, 2, 4), 0, 2)
-        return (jnp.ones(len(rows), rows.dtype) @ rows).reshape(images.shape[2:]).sum(0)
+        return lax.reduce_sum((jnp.ones(len(rows), rows.dtype) @ rows).reshape(images.shape[2:]), (0,))
 
     return add_rows
 

@@ -21,10 +21,10 @@ from elastic_jax._core import arguments, layouts
 from elastic_jax._io import units
 from elastic_jax._methods import timetables
 from elastic_jax._migrations.commands import NEWER_METRICS
-from elastic_jax._reports import tensorboard as tensorboard
 from elastic_jax._reports.console import Console, counting_seconds, page
 from elastic_jax._reports.plain_data import plain
 from elastic_jax.base import Algorithm, Params, Problem
+from elastic_jax.cli import _tensorboard
 from elastic_jax.metrics import Metric
 from elastic_jax.problems import supervised
 from elastic_jax.run import _cores, _final_pass, _intervals, _launch, _usual
@@ -141,7 +141,7 @@ def start_of(prepared: Prepared, proofs: Proofs | None, *, to_tensorboard: bool 
 
 def _with_tensorboard(prepared: Prepared, watch: Callable[..., None] = lambda *_: None, **options: Any) -> run.Result:
     given = prepared.start.keywords
-    with tensorboard.watching(prepared.run_dir, given["metrics"], has_seeds=given["seeds"] is not None) as write:
+    with _tensorboard.watching(prepared.run_dir, given["metrics"], has_seeds=given["seeds"] is not None) as write:
 
         def watch_and_write(*news: Any) -> None:
             write(*news)

@@ -123,7 +123,7 @@ class Train(Engine, DryRun, Distributed, Flags):
         """Check the flags, and return the run that they name, with the guess that it should beat."""
         from elastic_jax._core import arguments
         from elastic_jax._reports.console import counting_seconds
-        from elastic_jax.cli import _guessing, _inputs, _training
+        from elastic_jax.cli import _guessing, _inputs, _tensorboard, _training
         from elastic_jax.run import _cores, _intervals
         from elastic_jax.run._storage import run_folder
 
@@ -131,7 +131,7 @@ class Train(Engine, DryRun, Distributed, Flags):
         if self.num_rounds is not None and self.num_steps != Train.num_steps:
             raise ValueError("--num-steps and --num-rounds are both given; give one of them")
         if self.tensorboard:
-            _training.tensorboard.writer_class()
+            _tensorboard.writer_class()
         run_dir = arguments.folder("--run-dir", self.run_dir or Path("runs") / self.default_name(self.algorithm))
         requested = {}
         if not (self.num_devices or self.dry_run or self.is_multiprocess()):

@@ -269,7 +269,7 @@ def _with_k_classes(
         ranks = rng.random((num_workers, len(groups)))
         ranks[np.arange(num_workers), np.arange(num_workers) % len(groups)] = -1
         has_label = ranks.argsort().argsort() < number
-        num_owners = has_label.sum(axis=0)
+        num_owners = np.count_nonzero(has_label, axis=0)
         if not np.all((num_owners > 0) & (num_owners <= [len(group) for group in groups])):
             continue
         pieces = [iter(np.array_split(group, count)) for group, count in zip(groups, num_owners, strict=True)]

@@ -1,4 +1,4 @@
-"""Save an experiment's figure in the requested style, with its question and a caption as the heading."""
+"""Save an experiment's figure in the requested style, and its caption beside it."""
 
 import json
 import re
@@ -9,8 +9,9 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 from matplotlib.figure import Figure
-from matplotlib.text import Annotation
+from matplotlib.lines import Line2D
 
 import experiments
 from elastic_jax import figures
@@ -25,8 +26,8 @@ DATA_NAMES = {
     "fashion_mnist": "Fashion-MNIST",
     "help_en_de": "LibreOffice's help, English to German",
 }
-LINE_INCHES = 0.14
-"""Height of a line of the heading."""
+MARKS_PER_CURVE = 6
+SEEDS = re.compile(r"seeds|(network_)?num_(network_)?(seeds|splits)")
 
 
 def styled(style: str, font: str) -> AbstractContextManager[None]:
@@ -34,30 +35,32 @@ def styled(style: str, font: str) -> AbstractContextManager[None]:
     return jobs.assigned(_look, (style, font))
 
 
-def save(
-    plot: Callable[[], Figure], path: Path, *, question: str, size: str, config: Any, title: str = ""
-) -> list[Path]:
-    """Draw a figure under a title, by default the question, and save it as PNG and PDF.
+def save(plot: Callable[[], Figure], path: Path, *, question: str, size: str, config: Any) -> list[Path]:
+    """Save a figure as PNG and PDF. It has no title; the question and the caption go into a text file beside it.
 
     If the configuration was changed, references to a paper's figures are removed from
     the panel titles.
     """
     style, font = _look.get()
     changes = answer.changes_of(question, size, config)
-    _, script = answer.script_of(question)
     with figures.paper(style, font=font):
         figure = hidden.tell(plot())
+        _tell_apart_in_grey(figure)
         for axis in figure.axes if changes else ():
             axis.set_title(re.sub(r"(?i),? ?\(?\bfigure \d+\w?\)?[:,]? ?", "", axis.get_title()))
-        sentences = figure.get_suptitle(), *_describe_set_up(config, size, changes), getattr(script, "CAPTION", "")
-        num_lines = _add_heading(figure, title or question, " ".join(sentences).strip())
-        if figures.LAYOUTS[style].height is None:
-            figure.set_figheight(figure.get_figheight() + LINE_INCHES * (num_lines - 1))
-        return figures.save_twice(figure, path)
+        paths = figures.save_twice(figure, path)
+    text = caption(answer.script_of(question)[1], size, config, changes)
+    paths[0].with_suffix(".txt").write_text(f"{question}\n{text}\n", encoding="utf-8")
+    return paths
+
+
+def caption(script: Any, size: str, config: Any, changes: Mapping[str, Any]) -> str:
+    """Return what a reader needs beside the figure: the set-up, the seeds, and what its symbols mean."""
+    return " ".join([*_describe_set_up(config, size, changes), getattr(script, "CAPTION", "")]).strip()
 
 
 def _describe_set_up(config: Any, size: str, changes: Mapping[str, Any]) -> Iterator[str]:
-    """Yield sentences about the data, the workers, and anything that is unusual about this run."""
+    """Yield sentences about the data, the workers, the seeds, and anything that is unusual about this run."""
     if size == "smoke":
         yield "A smoke test, too short to answer this."
     fields = {name.rpartition(".")[2]: field.value for name, field in settings.of(config).items()}
@@ -67,20 +70,38 @@ def _describe_set_up(config: Any, size: str, changes: Mapping[str, Any]) -> Iter
     counts = {field.value for name, field in settings.of(config).items() if name.endswith("_workers")}
     if len(counts) == 1 and isinstance(count := counts.pop(), int):
         yield f"{units.as_count(count, 'worker')}."
+    seeds = {len(value) if name == "seeds" else value for name, value in fields.items() if SEEDS.fullmatch(name)}
+    if seeds == {1}:
+        yield "One seed."
+    elif seeds:
+        numbers = " or ".join(map(str, sorted(seeds)))
+        yield f"{numbers} seeds; unless stated otherwise, bands and bars are 95 % confidence intervals of their mean."
     for name, value in changes.items():
         yield f"Changed {name} to {settings.as_text(value)}."
 
 
-def _add_heading(figure: Figure, title: str, caption: str) -> int:
-    """Put a title above the figure, and a caption in smaller type below that; return their number of lines."""
-    caption = figures.plain_text(caption)
-    # the layout only makes room for the title, so pad the title with an empty line for each caption line
-    padded_title = figures.plain_text(title) + "\n" * len(caption.splitlines())
-    heading = figure.suptitle(padded_title, fontsize="medium")
-    figure.add_artist(
-        Annotation(caption, (0.5, 0), xycoords=heading, ha="center", va="bottom", fontsize="small", color="0.3")
-    )
-    return padded_title.count("\n") + 1
+def _tell_apart_in_grey(figure: Figure) -> None:
+    """Give curves that differ only in colour a pattern for each colour, or a marker if patterns have a meaning."""
+    lines = [line for axis in figure.axes for line in axis.get_lines() if _is_curve(line)]
+    plain = [line for line in lines if line.get_marker() in ("", "None")]
+    styles = {(line.axes, line.get_color(), line.is_dashed()) for line in plain}
+    if len({(axis, is_dashed) for axis, _, is_dashed in styles}) == len(styles):
+        return
+    has_patterns = any(line.is_dashed() for line in lines)
+    colors = sorted({line.get_color() for line in plain}, key=figures.COLORS.index)
+    legends = [*figure.legends, *filter(None, (axis.get_legend() for axis in figure.axes))]
+    samples = [line for legend in legends for line in legend.get_lines() if line.get_marker() in ("", "None")]
+    for line in (line for line in (*plain, *samples) if line.get_color() in colors):
+        number = colors.index(line.get_color())
+        if has_patterns or len(colors) > len(figures.PATTERNS):
+            every = [1] if line in samples else (number / len(colors) / MARKS_PER_CURVE, 1 / MARKS_PER_CURVE)
+            line.set(marker=figures.MARKERS[number], markevery=every)
+        else:
+            line.set_linestyle(figures.PATTERNS[number])
+
+
+def _is_curve(line: Line2D) -> bool:
+    return line.get_linestyle() != "None" and np.size(line.get_xdata()) > 2 and line.get_color() in figures.COLORS
 
 
 def redraw(run_dir: Path, path: Path) -> list[Path]:

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any
 
 import experiments
-from experiments.parts import catalogue, judging, papers, tables
+from experiments.parts import catalogue, drawing, judging, papers, tables
 from experiments.parts.answer import summarize_verdicts
 
 MARKS = "<!-- words: begin -->", "<!-- words: end -->"
@@ -70,12 +70,12 @@ def page(name: str, answer: dict[str, Any], before: str = "") -> str:
     Args:
         name: of the experiment.
         answer: the stored answer, in the form of `Answer.as_json`.
-        before: the existing page, whose text is kept, and so are the figure's description and its caption in italics.
+        before: the existing page, whose text is kept, and so are the figure's description and its note in italics.
     """
     script = experiments.experiment(name)
     figure = re.search(r"!\[(.*?)\]\(", before)
     alt_text = figure[1] if figure else (script.plot.__doc__ or "").strip().splitlines()[0]
-    caption = re.search(r"\.png\)\n\n(\*[^*\n]+\*)\n", before)
+    caption = re.search(r"\n\n(\*[^*\n]+\*)\n\n<!-- words", before)
     begin, end = MARKS
     description = (script.__doc__ or "").partition("\n")[2].strip()
     prose = before.partition(begin)[2].partition(end)[0].strip() or papers.escape_markdown(description)
@@ -86,6 +86,7 @@ def page(name: str, answer: dict[str, Any], before: str = "") -> str:
         f"**{script.ANSWER}**",
         _describe_sources(name),
         f"![{alt_text}]({name}.png)",
+        papers.escape_markdown(drawing.caption(script, answer["size"], script.SIZES[answer["size"]], {})),
         caption[1] if caption else "",
         f"{begin}\n{prose}\n{end}",
         "## Results",
@@ -135,8 +136,8 @@ def _describe_size_paper(name: str) -> str:
 
 def _describe_provenance(name: str, answer: dict[str, Any]) -> str:
     versions = dict(answer["versions"])
-    # a commit still has the version number of the release before it, whose faults it may have corrected
-    code = f"commit {answer['commit']}, which is later than version {versions.pop('elastic-jax')}"
+    del versions["elastic-jax"]  # a commit has the number of the release before it, whose faults it may have corrected
+    code = f"commit {answer['commit']}"
     packages = ", ".join(f"{package} {version}" for package, version in versions.items())
     environment = f"{answer['machine'].removeprefix('1 x cpu (cpu), ')}, at {code}, with {packages}"
     files = f"[Every point]({name}.csv.gz), [the answer]({name}.json) and [the script](../../experiments/{name}.py)"

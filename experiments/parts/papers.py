@@ -213,7 +213,8 @@ PAPERS = (
                 "error_feedback_in_shared_memory",
                 "smallest advantage",
                 SMALL,
-                finding="error feedback helps in all 26 settings; its smallest gain, at top 30 %, is below one point",
+                finding="at top 30 % it gains less than a point, as that sentence allows; "
+                "with sparser messages it gains more",
             ),
             Adapted(
                 "Error feedback need not help on a deep CNN",
@@ -237,7 +238,8 @@ PAPERS = (
         "Cooperative SGD",
         "https://arxiv.org/abs/1808.07576",
         "read",
-        "None of its loss curves is reproduced, since we have not run VGG-16 to the end; a model of its run times, "
+        "We follow the version of JMLR 2021, not those on arXiv. None of its loss curves is reproduced, since "
+        "we have not run VGG-16 to the end; a model of its run times, "
         "fitted to two periods, gives the published time of the third.",
         (
             Adapted(
@@ -589,7 +591,7 @@ def _section(paper: Paper, answers: Answers) -> str:
     heading = f"{'###' if paper.is_later_version else '##'} [{paper.title}]({paper.link}) ({paper.mark})"
     lines = [line(row, answers) for row in paper.rows]
     table = _table(("figure or statement", "status", "outcome", "set-up", "experiment"), lines)
-    return f"{heading}\n\n{paper.caveat or 'We have read it.'} {paper.found}\n\n{table}"
+    return f"{heading}\n\n{paper.caveat or '[We have read](sources.md#read) what we cite.'} {paper.found}\n\n{table}"
 
 
 def line(row: Row, answers: Answers) -> tuple[str, ...]:

@@ -1,5 +1,6 @@
 """Stacked arithmetic agrees with numpy for each leaf, keeps dtypes, and returns NaN for rows out of range."""
 
+import contextlib
 import inspect
 from functools import partial
 
@@ -207,4 +208,6 @@ def test_optimisers_may_use_the_loss(name, as_users_run):
     unfollowed = {"follows_schedule": False} if "follows_schedule" in inspect.signature(build).parameters else {}
     algorithm = build(settings.oracle, num_workers=4, optimizer=optimizer, **unfollowed)
     state = jax.eval_shape(algorithm.init, jax.random.key(0), settings.params(jnp.float32))
-    assert jax.eval_shape(algorithm.step, jax.random.key(0), state, settings.quadratics(4))
+    must_follow = "follows_schedule=True" in inspect.getsource(algorithms.variant(name).step)  # it divides by α
+    with pytest.raises(ValueError, match="reduce_on_plateau") if must_follow else contextlib.nullcontext():
+        assert jax.eval_shape(algorithm.step, jax.random.key(0), state, settings.quadratics(4))

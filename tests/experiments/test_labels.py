@@ -69,7 +69,7 @@ def test_the_texts_of_a_users_experiment_are_shown_as_written(tmp_path, capsys):
     figure = empty_figure()
     figure.axes[0].set_title(text)
     drawing.save(lambda: figure, tmp_path / "a.png", question=text, size="small", config=families_on_digits.Config())
-    assert figure.axes[0].get_title() == figure.get_suptitle().strip() == text
+    assert figure.axes[0].get_title() == (tmp_path / "a.txt").read_text(encoding="utf-8").splitlines()[0] == text
 
 
 @pytest.mark.parametrize(("question", "name"), FORMER_QUESTIONS.items())
@@ -80,7 +80,7 @@ def test_a_folder_with_a_former_question_is_drawn_under_the_current_one(question
     record.open_folder(tmp_path, script.SIZES["smoke"], size="smoke")
     (tmp_path / "answer.json").write_text(json.dumps({"question": question}))
     drawing.redraw(tmp_path, tmp_path / "figure.png")
-    assert figure.get_suptitle().split() == script.QUESTION.split()
+    assert (tmp_path / "figure.txt").read_text(encoding="utf-8").startswith(script.QUESTION)
 
 
 @pytest.mark.parametrize(

@@ -1,5 +1,6 @@
 """Tests of equivalence, validation splits, the anchor, and figures that are drawn again without training."""
 
+import gzip
 import json
 from dataclasses import replace
 
@@ -19,7 +20,7 @@ from experiments import (
     how_many_to_wait_for,
     swarm_all_at_once,
 )
-from experiments.parts import drawing, record, settings, sweeps
+from experiments.parts import drawing, record, settings, stored_points, sweeps
 from experiments.parts.experiment import Results
 from experiments.parts.judging import between, claim
 
@@ -116,7 +117,29 @@ def test_a_changed_run_is_not_titled_as_a_figure_of_the_paper(given, title, tmp_
     config = settings.changed(how_many_to_wait_for.SIZES["small"], given)
     drawing.save(lambda: figure, tmp_path / "a", question=how_many_to_wait_for.QUESTION, size="small", config=config)
     assert axis.get_title() == title
-    assert figure.get_suptitle().strip() == how_many_to_wait_for.QUESTION
-    [caption] = (" ".join(artist.get_text().split()) for artist in figure.artists)
-    changed = "Changed seed to 5. " if given else ""
-    assert caption == f"Data: MNIST. 8 workers. {changed}{how_many_to_wait_for.CAPTION}"
+    assert (figure.get_suptitle(), figure.artists) == ("", [])
+    question, caption = (tmp_path / "a.txt").read_text(encoding="utf-8").splitlines()
+    assert question == how_many_to_wait_for.QUESTION
+    assert caption.startswith("Data: MNIST. 8 workers. 10 seeds")
+    assert caption.endswith(("Changed seed to 5. " if given else "") + how_many_to_wait_for.CAPTION)
+
+
+@pytest.mark.parametrize("pattern", ["-", ":"])
+def test_curves_and_their_legend_differ_by_more_than_colour(pattern, tmp_path):
+    figure, [[axis]] = figures.panels(1, 1, height=2)
+    for number, color in enumerate(figures.COLORS[:3]):
+        axis.plot(np.arange(9) + number, color=color, label=color, linestyle=pattern if number == 2 else "-")
+    figures.legend(figure, axis, columns=3)
+    drawing.save(lambda: figure, tmp_path / "a", question="Why?", size="small", config=how_many_to_wait_for.Config())
+    looks = [
+        [(line.get_linestyle(), line.get_marker()) for line in each.get_lines()] for each in (axis, *figure.legends)
+    ]
+    assert looks[0] == looks[1]
+    assert looks[0][0] != looks[0][1]
+
+
+def test_stored_points_are_read_as_they_were_saved(tmp_path):
+    rows = [{"method": name, "period": 4, "loss": np.eye(2, 3), "end": np.array([0.5, np.nan])} for name in "aa"]
+    Results(rows).save(tmp_path / "points.csv")
+    (tmp_path / "points.gz").write_bytes(gzip.compress((tmp_path / "points.csv").read_bytes()))
+    np.testing.assert_equal(stored_points.read(tmp_path / "points.gz").rows, rows)

@@ -15,8 +15,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.ci]
 ROOT = Path(__file__).parents[2]
 README = (ROOT / "README.md").read_text(encoding="utf-8")
 BLOCKS = re.findall(r"^```sh\n(.*?)^```", README, re.DOTALL | re.MULTILINE)
-OUTPUTS = dict(zip(("check run", "--prove"), re.findall(r"^```text\n(.*?)^```", README, re.S | re.M), strict=True))
-"""{part of a command: the lines of its output that the README shows}."""
+ANSWER, EQUATIONS = re.findall(r"^```text\n(.*?)^```", README, re.DOTALL | re.MULTILINE)
 FINDS_A_FAULT = ("tighten",)
 """Commands that the README shows with a false claim, so that their exit status is 1."""
 
@@ -28,8 +27,6 @@ def without_numbers(text: str) -> str:
 
 @pytest.mark.parametrize("block", BLOCKS, ids=lambda block: re.findall(r"elastic-jax (\w+)", block)[0])
 def test_the_commands_run(block, tmp_path):
-    if "diloco_job.py" in block:
-        pytest.importorskip("torch")
     (tmp_path / "docs").symlink_to(ROOT / "docs")
     environment = os.environ | {"PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"}
     for line in block.splitlines():
@@ -39,6 +36,12 @@ def test_the_commands_run(block, tmp_path):
         ran = subprocess.run(command, capture_output=True, encoding="utf-8", cwd=tmp_path, env=environment, check=False)
         assert ran.returncode == any(part in line for part in FINDS_A_FAULT), ran.stdout + ran.stderr
         assert "Traceback" not in ran.stderr
-        for shown in (output for part, output in OUTPUTS.items() if part in line):
-            for expected in shown.splitlines():
-                assert without_numbers(expected) in without_numbers(ran.stdout), ran.stdout
+        for expected in ANSWER.splitlines() if "--prove" in line else ():
+            assert without_numbers(expected) in without_numbers(ran.stdout), ran.stdout
+
+
+def test_the_variant_is_that_of_the_file_that_new_writes():
+    source = (ROOT / "elastic_jax/laws/examples/gossip.py").read_text(encoding="utf-8")
+    _, *body = re.findall(r"^```py\n(.*?)^```", README, re.DOTALL | re.MULTILINE)[0].splitlines()
+    assert EQUATIONS in source
+    assert [line for line in body if line.removesuffix("...)") not in source] == []

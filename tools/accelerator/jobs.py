@@ -115,9 +115,9 @@ def _rivals(size: str) -> Iterator[Job]:
 def _papers(size: str) -> Iterator[Job]:
     name = "how_many_to_wait_for"
     yield Job(f"paper: {name}", 90, ".commands:reproduce", (name, "paper" if size == "full" else "smoke", 300))
-    yield Job("table: a row of relay_sgd", 150, ".tables:relay_row", (size,))
+    yield Job("paper: a row of relay_sgd", 150, ".published:relay_row", (size,))
     if size == "full":
         for folder in sorted(pack.FOLDER.glob("data/*")):
             for split in ("dirichlet", "iid", "1_class", "2_classes", "3_classes"):
                 arguments = "niid_bench", "small", 480, f"--set datasets={folder.name} splits={split}"
-                yield Job(f"table: niid_bench, {folder.name}, {split}", 240, ".commands:reproduce", arguments)
+                yield Job(f"paper: niid_bench, {folder.name}, {split}", 240, ".commands:reproduce", arguments)

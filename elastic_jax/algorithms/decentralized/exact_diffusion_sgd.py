@@ -28,7 +28,7 @@ Limit: with W = J and H = 1, adapting first, this is synchronous SGD.
 
 Source: Yuan, Ying, Zhao, Sayed, Exact Diffusion for Distributed Optimization and
 Learning, 2017, arXiv 1702.05122 (second hand); Tang, Lian, Yan, Zhang, Liu, D², ICML
-2018, arXiv 1803.07068 (recalled); Li, Shi, Yan, NIDS, 2017,
+2018, arXiv 1803.07068 (second hand); Li, Shi, Yan, NIDS, 2017,
 arXiv 1704.07807 (second hand); Shi, Ling, Wu, Yin, EXTRA, SIAM Journal on Optimization
 2015, arXiv 1404.6264 (recalled).
 

@@ -202,7 +202,7 @@ def step_size_sums(step_size: Any, state: Any, period: int, local_steps: tuple[i
     sizes = (
         jax.vmap(step_size)(steps) if callable(step_size) else jnp.full(period, 1.0 if step_size is None else step_size)
     )
-    return jax.tree.map(lambda size: jnp.sum(jnp.where(is_active, size[:, None], 0), axis=0), sizes)
+    return jax.tree.map(lambda size: jnp.sum(jnp.where(is_active.T, size[None], 0), axis=1), sizes)
 
 
 def path_lengths(
