@@ -346,7 +346,7 @@ EXACT: tuple[Mapping[str, Any], ...] = ({"period": 4}, {"period": 4, "num_sample
 """Arguments with which exact gradients lead to the optimum on heterogeneous data."""
 
 
-def objective_weights(*, worker_weights: Sequence[float] | None, num_workers: int) -> Sequence[float]:
+def objective_weights(*, num_workers: int, worker_weights: Sequence[float] | None = None) -> Sequence[float]:
     """Return the p_i. The controls make them the weights of the objective, whoever is sampled."""
     return worker_weights or (1.0,) * num_workers
 
