@@ -921,7 +921,7 @@ def _from_step(moment: Moment, *, measure: Measure, first: int) -> PyTree:
         return jax.tree.map(lambda leaf: leaf if arrays.has_float_dtype(leaf) else leaf.astype(float), measure(moment))
 
     if moment.num_steps is None:  # after the last step
-        return compute()
+        return compute()  # type: ignore[unreachable]
     shapes = jax.eval_shape(compute)
     return jax.lax.cond(
         moment.num_steps >= first, compute, lambda: jax.tree.map(partial(jnp.full_like, fill_value=jnp.nan), shapes)

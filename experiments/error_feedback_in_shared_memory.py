@@ -418,7 +418,10 @@ def draw_map(axis: Axes, own: Results, values: np.ndarray) -> None:
     image = axis.imshow(cells, cmap="Blues", norm="log", aspect="auto")
     axis.figure.colorbar(image, ax=axis, label="factor by which error feedback\nlowers f − f*")
     for (row, column), value in np.ndenumerate(cells):
-        text, color = f"{value:.3g}" if value < 100 else f"{value:.0f}", "white" if image.norm(value) > 0.6 else "black"
+        text, color = (
+            f"{value:.3g}" if value < 100 else f"{value:.0f}",
+            "white" if np.greater(image.norm(value), 0.6) else "black",
+        )
         axis.text(column, row, text, ha="center", va="center", color=color, size="small")
     axis.set_xticks(range(len(columns)), [str(delay)[:4] for delay in columns])
     axis.set_yticks(range(len(rows)), [f"{100 * fraction:g}" for fraction in rows])

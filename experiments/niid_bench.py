@@ -129,7 +129,7 @@ def train(config: Config, row: Row, problem: base.Problem, points: list[table_ro
     else:
         wanted["period"] = max(1, num_gradients // config.num_workers)
 
-    def build(step_size: float = config.step_size, **point: float) -> base.Algorithm:
+    def build(step_size: float = config.step_size, **point: Any) -> base.Algorithm:
         return row.build(problem.oracle, config, step_size, **wanted, **point)
 
     if row.takes("local_epochs"):

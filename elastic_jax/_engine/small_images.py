@@ -185,8 +185,8 @@ def _pool_gradient(cotangents: Array, images: Array, *, window: Sequence[int]) -
 
     cotangents, column = _stored((cotangents.reshape(column.shape), column))
     wide = jnp.concatenate([jnp.where(column == index, cotangents, 0) for index in range(window[1])], 1)
-    rows = [jnp.where(row == index, wide.reshape(row.shape), 0) for index in range(window[0])]
-    return jnp.stack(rows, 1).reshape(images.shape)
+    spread = [jnp.where(row == index, wide.reshape(row.shape), 0) for index in range(window[0])]
+    return jnp.stack(spread, 1).reshape(images.shape)
 
 
 def _channel_sums(equation: JaxprEqn) -> Form | None:
@@ -203,7 +203,7 @@ def _channel_sums(equation: JaxprEqn) -> Form | None:
     return add_rows
 
 
-RULES = {
+RULES: dict[str, Callable[[JaxprEqn], Form | None]] = {
     "reduce_window_max": partial(_pooling, _pool),
     "select_and_scatter_add": partial(_pooling, _pool_gradient),
     "reduce_sum": _channel_sums,

@@ -28,7 +28,7 @@ def writer_class() -> Any:
 @contextmanager
 def watching(run_dir: Path, metrics: Mapping[str, Metric], *, has_seeds: bool) -> Iterator[Callable[..., None]]:
     """Yield a `watch` for `run.run` that writes each metric's mean over seeds and workers."""
-    writers = []
+    writers: list[Any] = []
 
     def watch(num_steps: int, seen: Mapping[str, Any]) -> None:
         rows = {name: seen[name] for name in metrics.keys() & seen.keys()}

@@ -73,7 +73,7 @@ def _shuffled(seed: Array, positions: Array, size: Array) -> Array:
         coins = _hash(_hash(key) + jnp.maximum(positions, partners).astype(jnp.uint32))  # both of a pair toss the same
         return jnp.where(coins >> 31 == 1, partners, positions), None
 
-    numbers = np.arange(1, NUM_ROUNDS + 1, dtype=np.uint32)
+    numbers = jnp.arange(1, NUM_ROUNDS + 1, dtype=jnp.uint32)
     return lax.scan(swap_or_not, positions, numbers, unroll=not platforms.is_cpu())[0]
 
 

@@ -16,7 +16,7 @@ IN_TRAINING = {"train": True, "training": True, "is_training": True, "determinis
 
 
 @contextmanager
-def mode(module: nn.Module, *, is_training: bool, is_random: bool) -> Iterator[dict[str, bool]]:
+def mode(module: nn.Module, *, is_training: bool, is_random: bool) -> Iterator[dict[str, Any]]:
     """Yield the keywords for a call of `module`. Unless `is_random`, its `nn.Dropout` layers do nothing."""
     accepted = inspect.signature(module.__call__).parameters
     with nullcontext() if is_random else nn.intercept_methods(_without_dropout):

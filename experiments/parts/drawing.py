@@ -97,7 +97,7 @@ def _tell_apart_in_grey(figure: Figure) -> None:
             every = [1] if line in samples else (number / len(colors) / MARKS_PER_CURVE, 1 / MARKS_PER_CURVE)
             line.set(marker=figures.MARKERS[number], markevery=every)
         else:
-            line.set_linestyle(figures.PATTERNS[number])
+            line.set_linestyle(figures.CURVES[number]["linestyle"])
 
 
 def _is_curve(line: Line2D) -> bool:

@@ -216,7 +216,7 @@ def _check_one_job(job: list[RankFile]) -> None:
     """Refuse ranks of which one is left over from an earlier job, or whose folder two jobs have written at once."""
     if len(job) == 1 or not all(each.times for each in job):
         return
-    by_rank = defaultdict(list)
+    by_rank: dict[str, list[Path]] = defaultdict(list)
     for path in job[0].path.parent.glob("*.rec*"):
         by_rank[path.name.partition(".rec")[0]] += [path] if NAME.fullmatch(path.name) else []
 

@@ -27,7 +27,6 @@ def command(text):
     return json.loads(Path("out.json").read_text(encoding="utf-8"))
 
 
-@pytest.mark.ci
 def test_rounds_of_local_epochs_are_counted_and_logged(monkeypatch, capsys):
     monkeypatch.setattr(console, "LOG_SECONDS", 0.0)
     split = "--problem-set split=dirichlet alpha=1 batch_size=64"
