@@ -260,7 +260,8 @@ def _fit_optimizers(rounds: Sequence[Equation], form: OuterForm) -> Outer | None
     ]
     lowest = min((cost(each.optimizer) for each in found), default=0.0)
     # The two kinds weigh the rounding errors differently, so even where both are right, their costs differ by a factor.
-    found = [each for each in found if len(rounds) <= 2 or cost(each.optimizer) <= 2 * lowest + 4]
+    fit_both = len(rounds) <= 2 and not rounds[0].terms[1:3].any()  # as the first two rounds of any job do
+    found = [each for each in found if fit_both or cost(each.optimizer) <= 2 * lowest + 4]
     error = max((each.error for each in found), default=np.inf)
     return (
         Outer(form, [each.shorten() for each in found], found[0].optimizer, error) if error <= mixing.COARSEST else None

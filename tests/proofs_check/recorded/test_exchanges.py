@@ -255,7 +255,10 @@ def test_one_odd_exchange_is_named(describe, make):
     found = describe(lambda t, *more: usual(t, *more) + np.float32(t == 27) / 100, num_steps=61)
     group = only_group(found)
     assert (group["unexplained_steps"][0], group["mixings"], group["outer"]) == (27, None, None)
-    assert re.search(r"every 2 steps, (the mean|an outer step.* 0.7.*); unexplained after steps? 27", found["text"])
+    assert re.search(
+        r"every 2 steps, an exchange; in 2[79] of 30, (the mean|an outer step.* 0.7.*); unexplained after steps? 27",
+        found["text"],
+    )
 
 
 def test_a_term_that_is_added_and_taken_away_is_no_exchange(describe):
