@@ -135,8 +135,8 @@ def test_a_batch_of_cells_gives_what_each_gives_alone():
 )
 def test_a_users_file_gets_a_row_and_an_edit_trains_only_that_again(table, like, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    assert exit_status("new", f"my_{like}", "--like", like) == 0
-    file = Path(f"my_{like}.py")
+    file = Path(f"{like}_for_{table.split()[0]}.py")  # a module of its own, since an imported name is taken
+    assert exit_status("new", file.stem, "--like", like) == 0
     words = "reproduce", *table.split(), "--smoke", "--run-dir", "run", "--algorithm", f"./{file}"
     assert exit_status(*words) == 0
     lines = json.loads(Path("run/answer.json").read_bytes())["table"].splitlines()

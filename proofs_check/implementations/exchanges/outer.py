@@ -116,7 +116,7 @@ def may_fit(channel: Parameters | Models, steps: Sequence[int], columns: np.ndar
     """Return whether some outer step fits the first rounds within rounding, even if they do not determine it."""
     rounds = list(equations(channel, steps, -1, columns, OuterForm("sizes")))
     triangle = _triangulate(np.hstack([(each.terms / each.rounding)[:, 0] for each in rounds]))
-    optimizers = (_minimize(triangle, is_nesterov=kind).optimizer for kind in (False, True))
+    optimizers = (_minimize(triangle, is_nesterov=kind)[0] for kind in (False, True))
     return any(all(np.all(misfits(each, optimizer) <= 1) for each in rounds) for optimizer in optimizers)
 
 
@@ -240,16 +240,24 @@ def _fit_optimizers(rounds: Sequence[Equation], form: OuterForm) -> Outer | None
     def cost(optimizer: Optimizer) -> float:
         return float(np.sum((triangle @ optimizer.coefficients()) ** 2))
 
+    def typical_cost(optimizer: Optimizer) -> float:
+        return float(terms.shape[1] * (optimizer.gain * mixing.TYPICAL_ERROR) ** 2)
+
     def fits(optimizer: Optimizer) -> bool:
-        is_typical = cost(optimizer) <= terms.shape[1] * (optimizer.gain * mixing.TYPICAL_ERROR) ** 2
+        is_typical = cost(optimizer) <= typical_cost(optimizer)
         return is_typical and all(np.all(misfits(each, optimizer) <= 1) for each in rounds)
 
-    plain, nesterov = (_minimize(triangle, is_nesterov=kind) for kind in (False, True))
+    def estimate(optimizer: Optimizer, slope: float) -> _Estimate:
+        """More entries shrink the random part of the error, but not the bias from rounded terms on both sides."""
+        bias = min(cost(optimizer), typical_cost(optimizer)) / slope**2
+        return _Estimate(optimizer, optimizer.gain / slope + bias + IN_FLOAT32)
+
+    plain, nesterov = (estimate(*_minimize(triangle, is_nesterov=kind)) for kind in (False, True))
     is_determined = plain.error <= mixing.COARSEST
     if not is_determined or abs(plain.optimizer.momentum) <= plain.error:
         norm = float(np.linalg.norm(triangle[:, 0])) + 1e-30
         bare = Optimizer(float(triangle[:, 0] @ triangle[:, 3]) / norm**2, 0.0, is_nesterov=False)
-        error = _uncertainty(bare, cost(bare), norm)
+        error = estimate(bare, norm).error
         if not fits(bare) or error > mixing.COARSEST:
             return None
         optimizers = [bare._replace(step_size=_shorten(bare.step_size, error))] * is_determined
@@ -273,8 +281,8 @@ def _triangulate(terms: np.ndarray) -> np.ndarray:
     return np.asarray(np.linalg.qr(terms.T, mode="r"))
 
 
-def _minimize(triangle: np.ndarray, *, is_nesterov: bool) -> _Estimate:
-    """Minimise ‖R coefficients‖ by Gauss-Newton, starting from the best β on a grid."""
+def _minimize(triangle: np.ndarray, *, is_nesterov: bool) -> tuple[Optimizer, float]:
+    """Minimise ‖R coefficients‖ by Gauss-Newton, starting from the best β on a grid; also return its least slope."""
     momenta = np.linspace(0, 1, 21)
     slopes = triangle[:, :2] @ np.array([1 + is_nesterov * momenta, -1.0 * is_nesterov * momenta])
     targets = triangle[:, 3:] - triangle[:, 2:3] * momenta
@@ -289,16 +297,7 @@ def _minimize(triangle: np.ndarray, *, is_nesterov: bool) -> _Estimate:
         residual = triangle @ Optimizer(size, momentum, is_nesterov).coefficients()
         size, momentum = np.clip([size, momentum] - np.linalg.lstsq(jacobian, residual)[0], -1e6, 1e6)
     smallest = np.linalg.svd(jacobian * [abs(size), 1], compute_uv=False)[-1]
-    found = Optimizer(float(size), float(momentum), is_nesterov)
-    return _Estimate(found, _uncertainty(found, np.sum((triangle @ found.coefficients()) ** 2), smallest + 1e-30))
-
-
-def _uncertainty(optimizer: Optimizer, cost: float, slope: float) -> float:
-    """Return the error of a fit whose residuals change by `slope` with its numbers.
-
-    More entries shrink its random part, but not the bias that comes from rounded terms on both sides.
-    """
-    return float(optimizer.gain / slope + min(cost / slope**2, 1 / slope * cost**0.5) + IN_FLOAT32)
+    return Optimizer(float(size), float(momentum), is_nesterov), float(smallest) + 1e-30
 
 
 def _shorten(number: float, error: float) -> float:

@@ -62,6 +62,11 @@ def compare(
     replaced = {"step_size": None, "opt_states_at_averaging": "kept"}
     arguments |= {"optimizer": simulation.SPY} | {key: replaced[key] for key in replaced.keys() & arguments.keys()}
     algorithm = build(given.oracle, **arguments)
+    if "leaf_order" in {
+        *base.hyper_parameters(algorithm),
+        *algorithm.asked,
+    }:  # the stand-ins for the tensors have no forward pass
+        arguments["leaf_order"] = "names"
     if isinstance(job, Rounds):
         outcome = servers.compare(description, job, algorithm, build, arguments)
     elif job.num_workers == 1:

@@ -39,10 +39,10 @@ def streaming():
         ),
         (streaming, "DiLoCo period=8 first_exchange=3 num_fragments=2 overlap=1 merge=0.25"),
         (lambda: jobs.averaged(1), "local_sgd period=1"),
-        (lambda: jobs.averaged(4, first=0), "local_sgd period=4 first_exchange=1"),
+        (lambda: jobs.averaged(4, first=0), "local_sgd first_exchange=1"),
         (
             lambda: jobs.mixed(np.tile([0.1, 0.2, 0.3, 0.4], (4, 1)), period=3),
-            "local_sgd period=3 worker_weights=[0.1,0.2,0.3,0.4]",
+            "local_sgd period=3 worker_weights=[1,2,3,4]",
         ),
         pytest.param(lambda: jobs.mixed(jobs.ring(4)), "gossip_sgd mixing=constant(ring(4))", marks=pytest.mark.ci),
         (lambda: jobs.mixed(jobs.ring(4), of_before=True), "gossip_sgd mixing=constant(ring(4)) combine_first=True"),
