@@ -247,6 +247,7 @@ FAULTS = [
     ),
     (f"synchronous_sgd {TOP}", *ONLY_UPDATES),
     (f"synchronous_sgd {TOP}", "compress_rows(compressor,", "compress_rows(compressors.top_k(0.4),"),
+    ("normalized_averaging_sgd num_sampled=2", "return drawn, stacked", "return workers, stacked"),
     ("power_sgd rank=1", "factors=factors", "factors=state.factors"),
     ("crash_sgd crashes=random(2,rate=0.1)", *OTHER_KEY),
     ("lossy_sgd drops=random(0.4)", *OTHER_KEY),
@@ -428,12 +429,13 @@ def test_accounts_that_do_not_fit_name_the_shapes(monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.ci
-def test_each_route_has_a_planted_fault_and_each_preset_a_route():
+def test_each_route_has_a_planted_fault_and_each_preset_its_variants_route():
     assert len(ROUTED) >= 45
     with_fault = {algorithms.variant(setting.split()[0]).ROUTE.flow for setting, _, _ in FAULTS}
     assert with_fault == {algorithms.variant(name).ROUTE.flow for name in ROUTED}
     for name in usual_names.presets():
-        assert reason_of(getattr(presets, name)(ORACLE, num_workers=4)) == "", name
+        algorithm = getattr(presets, name)(ORACLE, num_workers=4)
+        assert (reason_of(algorithm) == "") == (algorithm.variant.rpartition(".")[2] in ROUTED), name
 
 
 @pytest.mark.slow
