@@ -50,7 +50,7 @@ def save(plot: Callable[[], Figure], path: Path, *, question: str, size: str, co
             axis.set_title(re.sub(r"(?i),? ?\(?\bfigure \d+\w?\)?[:,]? ?", "", axis.get_title()))
         paths = figures.save_twice(figure, path)
     text = caption(answer.script_of(question)[1], size, config, changes)
-    paths[0].with_suffix(".txt").write_text(f"{question}\n{text}\n", encoding="utf-8")
+    path.with_suffix(".txt").write_text(f"{question}\n{text}\n", encoding="utf-8")
     return paths
 
 
