@@ -54,7 +54,7 @@ def choose_form(inputs: Any, kernel: Any, result: Any, **settings: Any) -> Form 
         return _add_shifted_rows
     if _gains(kernel.shape, result.shape):
         return _convolve
-    # The gradient of a filter has its examples in the place of channels.
+    # The gradient of a filter has examples instead of channels.
     if _gains(np.take(result.shape, [1, 2, 0, 3]), np.take(kernel.shape, [2, 0, 1, 3])):
         return _filter_gradient
     return None

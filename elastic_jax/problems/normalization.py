@@ -144,7 +144,7 @@ def has_dropout(module: nn.Module, inputs: jax.ShapeDtypeStruct) -> bool:
 class _Layers(NamedTuple):
     has_batch_statistics: bool
     wrong_settings: list[str]
-    """Those of the `BatchNorm` layers in training."""
+    """The wrong settings of the `BatchNorm` layers in training."""
     has_dropout: bool
 
 

@@ -1,4 +1,4 @@
-"""Save an experiment's figure in the requested style, and its caption beside it."""
+"""Save an experiment's figure in the requested style, and its caption next to it."""
 
 import json
 import re
@@ -36,7 +36,7 @@ def styled(style: str, font: str) -> AbstractContextManager[None]:
 
 
 def save(plot: Callable[[], Figure], path: Path, *, question: str, size: str, config: Any) -> list[Path]:
-    """Save a figure as PNG and PDF. It has no title; the question and the caption go into a text file beside it.
+    """Save a figure as PNG and PDF. The question and the caption go into a text file, not into the figure.
 
     If the configuration was changed, references to a paper's figures are removed from
     the panel titles.
@@ -55,7 +55,7 @@ def save(plot: Callable[[], Figure], path: Path, *, question: str, size: str, co
 
 
 def caption(script: Any, size: str, config: Any, changes: Mapping[str, Any]) -> str:
-    """Return what a reader needs beside the figure: the set-up, the seeds, and what its symbols mean."""
+    """Return what a reader needs to understand the figure: the set-up, the seeds, and what its symbols mean."""
     return " ".join([*_describe_set_up(config, size, changes), getattr(script, "CAPTION", "")]).strip()
 
 

@@ -47,7 +47,7 @@ class Options(NamedTuple):
     checkpoint_minutes: float = 10.0
     seed_strategy: str = "auto"
     algorithms: Sequence[str] = ()
-    """Variants that get a row in a published table. The folder keeps their pieces beside the others."""
+    """Variants that get a row in a published table. The folder keeps their pieces with the others."""
 
 
 class Pending(Exception):  # noqa: N818  (it is not an error)

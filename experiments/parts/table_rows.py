@@ -67,7 +67,7 @@ class Row(NamedTuple):
     momentum: float = 0.0
     """The momentum of the workers' optimisers."""
     checksum: str = ""
-    """That of a user's file, so that an edited method is trained again."""
+    """The checksum of a user's file, so that an edited method is trained again."""
 
     @property
     def name(self) -> str:

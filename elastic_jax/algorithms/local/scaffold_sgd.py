@@ -347,7 +347,7 @@ EXACT: tuple[Mapping[str, Any], ...] = ({"period": 4}, {"period": 4, "num_sample
 
 
 def objective_weights(*, num_workers: int, worker_weights: Sequence[float] | None = None) -> Sequence[float]:
-    """Return the p_i. The controls make them the weights of the objective, whoever is sampled."""
+    """Return the p_i. The controls make them the weights of the objective, whichever workers are sampled."""
     return worker_weights or (1.0,) * num_workers
 
 
