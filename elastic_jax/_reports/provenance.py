@@ -11,6 +11,7 @@ import jax
 from elastic_jax import __version__
 
 PACKAGES = ("elastic-jax", "jax", "jaxlib", "flax", "optax", "numpy")
+COMMIT_VARIABLE = "ELASTIC_JAX_COMMIT"
 
 
 def machine() -> str:
@@ -30,16 +31,16 @@ def cores() -> str:
 
 
 def commit() -> str:
-    """Return the commit of the source tree, or 'unknown' outside a checkout.
+    """Return the commit of the source tree; a '+' marks uncommitted changes.
 
-    A '+' marks uncommitted changes.
+    A copy without its history has the commit that `COMMIT_VARIABLE` names, or 'unknown'.
     """
     folder = Path(__file__).resolve().parent
     try:
         command = ["git", "describe", "--always", "--exclude=*", "--dirty=+"]  # no tags
         return subprocess.check_output(command, cwd=folder, stderr=subprocess.DEVNULL).decode(errors="replace").strip()
     except (OSError, subprocess.CalledProcessError):
-        return "unknown"
+        return os.environ.get(COMMIT_VARIABLE, "unknown")
 
 
 def versions() -> dict[str, str]:

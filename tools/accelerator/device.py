@@ -8,7 +8,6 @@ import jax
 
 from elastic_jax._core import limits
 from elastic_jax._reports import provenance
-from tools.accelerator import pack
 from tools.accelerator.findings import Finding
 
 GPU_FACTOR = 1.2
@@ -25,7 +24,7 @@ def about() -> Iterator[Finding]:
         / 1e9
         * (1 if jax.default_backend() != "gpu" else GPU_FACTOR),
         "machine": machine,
-        "commit": pack.commit() or provenance.commit(),
+        "commit": provenance.commit(),
         "versions": provenance.versions()
         | {"torch": metadata.version("torch") if find_spec("torch") else "not installed"},
     }

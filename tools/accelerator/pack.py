@@ -66,17 +66,14 @@ def main() -> None:
         sys.exit(f"the pack is too large; it must have at most {MAX_BYTES / 2**20:.0f} MiB")
 
 
-def commit() -> str | None:
-    """Return the commit that was packed, if this tree has a pack and no history."""
-    file = FOLDER / "commit"
-    return file.read_text(encoding="utf-8") if file.exists() and not (ROOT / ".git").exists() else None
-
-
 def environment() -> dict[str, str]:
     """Return the variables with which a process finds this library, and what is packed."""
     paths = [str(ROOT), os.environ.get("PYTHONPATH"), str(FOLDER / "site")]
-    data = {"ELASTIC_JAX_DATA": str(FOLDER / "data")} if FOLDER.exists() else {}
-    return {"PYTHONPATH": os.pathsep.join(filter(None, paths)), **data}
+    variables = {"PYTHONPATH": os.pathsep.join(filter(None, paths))}
+    if FOLDER.exists():
+        variables["ELASTIC_JAX_DATA"] = str(FOLDER / "data")
+        variables["ELASTIC_JAX_COMMIT"] = (FOLDER / "commit").read_text(encoding="utf-8")
+    return variables
 
 
 if __name__ == "__main__":
