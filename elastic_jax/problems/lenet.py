@@ -43,8 +43,8 @@ class LeNet(nn.Module):
         missing = [max(0, SMALLEST_SIDE - side) for side in inputs.shape[1:3]]
         hidden = jnp.pad(inputs, [(0, 0), *((gap // 2, gap - gap // 2) for gap in missing), (0, 0)])
         for channels in CHANNELS:
-            hidden = nn.relu(nn.Conv(channels, (5, 5), padding="VALID", **as_in_pytorch(25 * hidden.shape[-1]))(hidden))
-            hidden = nn.max_pool(hidden, (2, 2), (2, 2))
+            hidden = nn.Conv(channels, (5, 5), padding="VALID", **as_in_pytorch(25 * hidden.shape[-1]))(hidden)
+            hidden = nn.relu(nn.max_pool(hidden, (2, 2), (2, 2)))  # the two commute, and this order is cheaper
         hidden = hidden.reshape(hidden.shape[0], -1)
         for width in WIDTHS:
             hidden = nn.relu(nn.Dense(width, **as_in_pytorch(hidden.shape[-1]))(hidden))
