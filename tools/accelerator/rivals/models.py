@@ -83,7 +83,7 @@ def lenet(leaves: Leaves, images: Tensor) -> Tensor:
     """Return the logits of `problems.lenet`."""
     hidden = images
     for name in ("Conv_0", "Conv_1"):
-        hidden = functional.max_pool2d(_convolve(leaves, name, hidden, padding=0).relu(), 2)
+        hidden = functional.max_pool2d(_convolve(leaves, name, hidden, padding=0), 2).relu()
     hidden = hidden.permute(0, 2, 3, 1).flatten(1)
     for name in ("Dense_0", "Dense_1"):
         hidden = _dense(leaves, name, hidden).relu()
