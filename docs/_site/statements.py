@@ -29,10 +29,10 @@ INTRODUCTION = """# Statements of the theory
 code whose first letters [stand for its source](json.md#ids-of-statements). In the terminal,
 `elastic-jax prove --list staleness` finds those about a word, a family or a paper, such as SwarmSGD;
 `elastic-jax prove --list EC:E2` shows the bound for stale reads with its proof, and `elastic-jax prove EC:E2` checks it
-([how to read the result](proof_page.md)). The table shows the [verdicts](verdicts.md#statements) of
-[a stored run](measurements/verdicts.csv).
+([how to read the result](proof_page.md)). In [a stored run](measurements/verdicts.csv), every statement
+[holds](verdicts.md#statements) unless the table gives another verdict.
 
-| family | about | statements and verdicts |
+| family | about | statements |
 |---|---|---|
 {families}
 
@@ -82,8 +82,9 @@ def pages() -> dict[Path, str]:
     for family, members in proofs_check.families().items():
         title = family.replace("_", " ").capitalize()
         about = _prose(inspect.cleandoc(getattr(proofs_check.theory, family).__doc__ or ""))
+        verdicts = {id: f": {verdict}" for id in members if (verdict := stored[id]["verdict"]) != "holds"}
         # with the anchors of statements.md#eci1, which other documents may link to
-        links = (f'<span id="{_code(id)}"></span>{link(id, "statements/")}: {stored[id]["verdict"]}' for id in members)
+        links = (f'<span id="{_code(id)}"></span>{link(id, "statements/")}{verdicts.get(id, "")}' for id in members)
         rows.append(f"| [{title}](statements/{family}.md) | {about} | {'<br>'.join(links)} |")
         head = f"# {title}\n\n{about} See also [the symbols](../statements.md#symbols).\n"
         written[FOLDER / f"{family}.md"] = head + "".join(_entry(members[id], stored[id]) for id in members)

@@ -25,6 +25,9 @@ IN_WORDS = {
 }
 SENTENCES = tomllib.loads((Path(__file__).parents[1] / "claims.toml").read_text(encoding="utf-8"))
 """{experiment: {id of a claim: what it says}}."""
+MARKS = "Of a paper that is marked *recalled* or *second hand*, [the text was not read](sources.md)."
+COMPARED, ADAPTED, FITTED = "compared with published values", "tested in our own set-up", "fitted to published values"
+IN_TABLES = {COMPARED: "compared", ADAPTED: "own set-up", FITTED: "fitted"}
 NUM_MAIN = 5
 """The first entries of `PAPERS` are on the first page: four papers, and the later version of one."""
 
@@ -50,8 +53,8 @@ class Row(NamedTuple):
         if not self.experiment:
             return "not run"
         if isinstance(self, Fitted):
-            return "fitted to published values"
-        return "tested in our own set-up" if isinstance(self, Adapted) else "compared with published values"
+            return FITTED
+        return ADAPTED if isinstance(self, Adapted) else COMPARED
 
 
 class Adapted(Row):
@@ -98,7 +101,7 @@ class Paper(NamedTuple):
 
 OWN = "our own"
 OUR_BOUNDS = "our own, against the bounds that we prove, some of which are sharper than the paper's"
-SMALL = "much smaller models, trained for a short time"
+SMALL = "much smaller models, short runs"
 RESNET = "ResNet-20 on CIFAR-10, with 4 workers, 15 epochs and one seed"
 SCALED = "the paper's protocol, with a 25th of its steps and a much smaller model and batch"
 
@@ -550,13 +553,11 @@ def pages(answers: Answers) -> dict[str, str]:
 
     main = [
         "# The papers, figure by figure",
-        "A figure is *compared with published values*, *tested in our own set-up*, or *not run*. Only the first "
-        "kind can "
-        "be **reproduced**: its published values must be in our 95 % confidence interval or within the spread of "
-        "single "
-        "runs, up to the error of reading them off the figure. If we chose a constant to match them, the figure is "
-        "only *fitted*. Our own set-ups [neither confirm nor refute a paper]"
-        "(verdicts.md#whose-claim-it-is).",
+        "A figure is *compared* with published values, tested in our *own set-up*, or *not run*. Only the first kind "
+        "can be **reproduced**: its published values must be in our 95 % confidence interval or within the spread of "
+        "single runs, up to the error of reading them off the figure. If we chose a constant to match them, the figure "
+        "is only *fitted*. Our own set-ups [neither confirm nor refute a paper](verdicts.md#whose-claim-it-is).",
+        MARKS,
         "DiLoCo, EF21, ProxSkip and others have [a page of their own](other_papers.md), and theorems are among the "
         "[statements of the theory](statements.md). `elastic-jax reproduce TITLE` lists a paper's experiments.",
         *(_section(paper, answers) for paper in PAPERS[:NUM_MAIN]),
@@ -569,6 +570,7 @@ def pages(answers: Answers) -> dict[str, str]:
     others = [
         "# Other papers",
         "[The main papers](papers.md) explains each status, and lists the claims that fail.",
+        MARKS,
         *(_section(paper, answers) for paper in PAPERS[NUM_MAIN:]),
     ]
     texts = {"papers.md": main, "other_papers.md": others, "experiments/README.md": _index(answers)}
@@ -591,7 +593,7 @@ def _section(paper: Paper, answers: Answers) -> str:
     heading = f"{'###' if paper.is_later_version else '##'} [{paper.title}]({paper.link}) ({paper.mark})"
     lines = [line(row, answers) for row in paper.rows]
     table = _table(("figure or statement", "status", "outcome", "set-up", "experiment"), lines)
-    return f"{heading}\n\n{paper.caveat or '[We have read](sources.md#read) what we cite.'} {paper.found}\n\n{table}"
+    return f"{heading}\n\n{paper.found}\n\n{table}"
 
 
 def line(row: Row, answers: Answers) -> tuple[str, ...]:
@@ -601,12 +603,12 @@ def line(row: Row, answers: Answers) -> tuple[str, ...]:
     claims = answers[row.experiment]["claims"]
     verdicts = [judging.verdict(claim) for claim in matching(claims, row.sign)]
     agreements = [judging.verdict({**claim, "holds": is_of_our_size(claim)}) for claim in matching(claims, row.size)]
-    outcome = _count_verdicts(verdicts, "claims that hold")
+    outcome = _count_verdicts(verdicts, "claims hold")
     if agreements:
-        outcome += f"; {_count_verdicts(agreements, 'published values that agree')}"
+        outcome += f"; {_count_verdicts(agreements, 'published values agree')}"
     if not isinstance(row, Adapted) and {*verdicts, *agreements} == {judging.HOLDS}:
         outcome = "fitted" if isinstance(row, Fitted) else "**reproduced**"
-    return row.name, row.status, row.finding or outcome, row.set_up, _link(row.experiment)
+    return row.name, IN_TABLES[row.status], row.finding or outcome, row.set_up, _link(row.experiment)
 
 
 def attribute(experiment: str, claim: judging.Claim) -> judging.Claim:
@@ -642,7 +644,7 @@ def is_of_our_size(claim: Mapping[str, Any]) -> bool:
 
 def _count_verdicts(verdicts: Sequence[str], counted: str) -> str:
     undecided = verdicts.count(judging.UNDECIDED)
-    summary = f"{counted}: {verdicts.count(judging.HOLDS)} of {len(verdicts)}"
+    summary = f"{verdicts.count(judging.HOLDS)} of {len(verdicts)} {counted}"
     return f"{summary}, {undecided} undecided" if undecided else summary
 
 

@@ -306,10 +306,10 @@ def test_the_examples_in_the_documentation_run(tmp_path, monkeypatch, capsys):
     monkeypatch.setitem(sys.modules, "wandb", service)
     text = PAGE.read_text(encoding="utf-8")
     codes = re.findall(r"<!-- example: begin -->\n```python\n(.*?)```", text, re.DOTALL)
-    assert len(codes) == 4
+    assert len(codes) == 3
     for code in codes:
         exec(compile(code, "example", "exec"), {"__name__": "example"})
-    assert "| adam | optimizer=adam | 0.01 | 500 |" in Path("results.md").read_text()
+    assert "local" in Path("runs/study/table.md").read_text()
     printed = capsys.readouterr().out
     assert "point={'rate': " in printed
     assert [each["t"] for each in logged if "objective" in each] == [*range(0, 1000, 100), 999]

@@ -104,9 +104,9 @@ def test_no_claim_of_a_paper_is_left_out():
     [
         (papers.Row, (True, True), "**reproduced**"),
         (papers.Fitted, (True, True), "fitted"),
-        (papers.Row, (True, False), "claims that hold: 1 of 1; published values that agree: 0 of 1"),
-        (papers.Row, (False, True), "claims that hold: 0 of 1; published values that agree: 1 of 1"),
-        (papers.Adapted, (True, True), "claims that hold: 1 of 1; published values that agree: 1 of 1"),
+        (papers.Row, (True, False), "1 of 1 claims hold; 0 of 1 published values agree"),
+        (papers.Row, (False, True), "0 of 1 claims hold; 1 of 1 published values agree"),
+        (papers.Adapted, (True, True), "1 of 1 claims hold; 1 of 1 published values agree"),
     ],
 )
 def test_only_a_figure_whose_published_values_agree_is_reproduced(kind, holds, outcome):

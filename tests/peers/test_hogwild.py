@@ -1,7 +1,7 @@
 """Real runs of PyTorch processes without locks are checked, as docs/recorded_runs.md records them."""
 
 import json
-import re
+import runpy
 import subprocess
 import sys
 from pathlib import Path
@@ -16,8 +16,8 @@ pytestmark = pytest.mark.slow
 
 pytest.importorskip("torch")
 
-PAGE = Path(__file__).parents[2] / "docs/recorded_runs.md"
-CODE = (PAGE.parent / "examples/hogwild.py").read_text(encoding="utf-8")
+EXAMPLES = Path(__file__).parents[2] / "docs/examples"
+CODE = (EXAMPLES / "hogwild.py").read_text(encoding="utf-8")
 
 
 def recording(code, folder):
@@ -69,15 +69,10 @@ def test_a_wrong_program_is_violated(right, wrong, tmp_path):
     assert (status, verdicts["EC:I6"]) == (1, "violated")
 
 
-def test_the_first_example_of_the_page_holds(tmp_path, monkeypatch):
+def test_the_example_with_stale_reads_holds(tmp_path, monkeypatch):
     """Its reads are whole, so it needs no overlaps."""
     monkeypatch.chdir(tmp_path)
-    exec(
-        re.search(
-            r"## Check a run against the theory.*?```python\n(.*?)```", PAGE.read_text(encoding="utf-8"), re.DOTALL
-        )[1],
-        {},
-    )
+    runpy.run_path(str(EXAMPLES / "stale_reads.py"))
     with np.load("run.npz") as saved:
         run = dict(saved)
     assert checked(run, tmp_path) == (0, dict.fromkeys(("EC:I1", "EC:I2", "EC:E2"), "holds"), [])

@@ -123,5 +123,5 @@ def test_the_changelog_upgrades_a_state_of_fedavg_that_flax_has_saved(make):
     del fields["last_average"], fields["shuffles"]
     names = {"template": template, "saved": serialization.msgpack_serialize(fields)}
     changelog = (Path(__file__).parents[2] / "CHANGELOG.md").read_text(encoding="utf-8")
-    exec(changelog.partition("### Named tuples")[2].split("```")[1].removeprefix("python"), names)
+    exec(changelog.partition("```python")[2].partition("```")[0], names)
     assert_close(names["state"], state, rtol=1e-12)

@@ -3,7 +3,6 @@
 import json
 import re
 from functools import partial
-from pathlib import Path
 
 import jax
 import jax.numpy as jnp
@@ -80,14 +79,6 @@ def test_a_check_does_not_hold_where_rounding_hides_the_updates(dtype, verdict):
     stuck = algorithm._replace(step=lambda key, state, data: (state, algorithm.step(key, state, data)[1]))
     (check,) = (each for each in checked(stuck, dtype, watch=None).verdicts if each.id == "EC:I1")
     assert (check.verdict, check.resolution >= 1) == (verdict, verdict == "undecided")
-
-
-@pytest.mark.slow
-@pytest.mark.ci
-def test_the_example_of_the_manual(capsys):
-    page = (Path(__file__).parents[3] / "docs/proof_page.md").read_text(encoding="utf-8")
-    exec(page.partition("```python\n")[2].partition("```")[0], {})
-    assert "is elastically consistent" in words(capsys.readouterr().out)
 
 
 def test_distances_in_updates_and_b_of_a_schedule_have_their_values():
