@@ -1,4 +1,4 @@
-"""Measure what it costs to watch a job and to describe it.
+"""Measure what it costs to watch a job and to describe it, and store the rows in docs/measurements.
 
     python -m tools.recorder_cost [watch] [describe]
 
@@ -16,6 +16,7 @@ from pathlib import Path
 import numpy as np
 
 from elastic_jax.recorder import Recorder
+from tools import store_benchmarks
 
 NUM_WORKERS, NUM_TENSORS, NUM_ENTRIES = 8, 128, 32
 JOBS = {"diloco": "DiLoCo --set period=20", "gossip": "gossip_sgd --set", "ddp": "DDP --set"}
@@ -30,14 +31,14 @@ def time_watching(folder: Path, num_pairs: int = 30) -> None:
     optimizers = [torch.optim.AdamW(model.parameters(), 5e-5) for model in models]
     Recorder(folder, rank=0, num_workers=1).watch(models[1], optimizers[1])
     seconds = np.zeros((2 + num_pairs, 2))
-    for pair, row in enumerate(seconds):
+    for pair, times in enumerate(seconds):
         tokens = torch.randint(50257, (4, 64))
         for side in (0, 1)[:: 1 if pair % 2 else -1]:
             started_at = time.perf_counter()
             optimizers[side].zero_grad()
             models[side](tokens, labels=tokens).loss.backward()
             optimizers[side].step()
-            row[side] = time.perf_counter() - started_at
+            times[side] = time.perf_counter() - started_at
     plain, watched = np.median(seconds[2:], axis=0)
     print(f"A step of DistilGPT-2 on 4 × 64 tokens: {plain:.3f} s, and {watched / plain:.3f} times that if watched.")
 
@@ -47,15 +48,17 @@ def time_watching(folder: Path, num_pairs: int = 30) -> None:
     optimizers = [torch.optim.AdamW(model.parameters()) for model in models]
     Recorder(folder / "narrow", rank=0, num_workers=1).watch(models[1], optimizers[1])
     seconds = np.zeros((10 * num_pairs, 2))
-    for row in seconds:
+    for times in seconds:
         for side in (0, 1):
             started_at = time.perf_counter()
             optimizers[side].zero_grad()
             models[side](tokens % 64, labels=tokens % 64).loss.backward()
             optimizers[side].step()
-            row[side] = time.perf_counter() - started_at
+            times[side] = time.perf_counter() - started_at
     added = float(np.diff(np.median(seconds, axis=0))[0])
     print(f"On as many narrow tensors, it adds {1e3 * added:.1f} ms: {100 * added / plain:.2f} % of that step.")
+    row = {"step (s)": f"{plain:.3f}", "ratio if watched": f"{watched / plain:.3f}", "added (ms)": f"{1e3 * added:.1f}"}
+    store_benchmarks.store_rows("watching", [{"model": "DistilGPT-2, 4 × 64 tokens", **row}])
 
 
 def write_job(folder: Path, job: str, num_steps: int, *, with_grads: bool) -> None:
@@ -100,6 +103,7 @@ def time_check(folder: Path, flags: str, expected: str) -> float:
 
 def time_describing() -> None:
     """Describe each job at two lengths, and replay the gradients of the shorter one."""
+    rows = []
     for job, method in JOBS.items():
         described: list[float] = []
         for num_steps in (1000, 10_000):
@@ -110,10 +114,10 @@ def time_describing() -> None:
                     replayed = time_check(Path(folder, "grads"), flags, "Passed")
                 described.append(time_check(Path(folder, "watched"), "", f"--algorithm {method.split()[0]}"))
         short, long = described
-        print(
-            f"{job}: 1,000 steps are described in {short:.1f} s, {short / replayed:.2f} times the replay's time; "
-            f"10,000 take {long / short:.1f} times as long."
-        )
+        seconds = {"1,000 steps (s)": short, "their replay (s)": replayed, "10,000 steps (s)": long}
+        rows.append({"job": job} | {heading: f"{value:.2f}" for heading, value in seconds.items()})
+        print(rows[-1])
+    store_benchmarks.store_rows("describing", rows)
 
 
 if __name__ == "__main__":

@@ -8,7 +8,10 @@ Each table replaces its own file, and each row says on which machine and at whic
 import csv
 import re
 import sys
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
+
+from elastic_jax._reports import provenance
 
 FOLDER = Path(__file__).parents[1] / "docs" / "measurements"
 NAMES = {
@@ -33,10 +36,20 @@ def store(page: str, folder: Path) -> None:
         if name := NAMES.get((headings[0], headings[1])):
             origin = ORIGIN.findall(page[: table.start()])[-1]
             kept = [index for index, heading in enumerate(headings) if heading not in TARGETS]
-            with (folder / f"{name}.csv").open("w", encoding="utf-8", newline="") as file:
-                writer = csv.writer(file, lineterminator="\n")
-                writer.writerow([*(headings[index] for index in kept), "machine", "commit"])
-                writer.writerows([*(row[index] for index in kept), *origin] for row in rows)
+            _write(folder / f"{name}.csv", [[row[index] for index in kept] for row in (headings, *rows)], origin)
+
+
+def store_rows(name: str, rows: Sequence[Mapping[str, str]]) -> None:
+    """Store rows {heading: cell} that were just measured, as NAME.csv."""
+    origin = f"{provenance.machine().removeprefix('1 x cpu (cpu), ')}, {provenance.cores()}", provenance.commit()
+    _write(FOLDER / f"{name}.csv", [rows[0].keys(), *(row.values() for row in rows)], origin)
+
+
+def _write(path: Path, table: Sequence[Iterable[str]], origin: Sequence[str]) -> None:
+    with path.open("w", encoding="utf-8", newline="") as file:
+        writer = csv.writer(file, lineterminator="\n")
+        writer.writerow([*table[0], "machine", "commit"])
+        writer.writerows([*row, *origin] for row in table[1:])
 
 
 if __name__ == "__main__":

@@ -1,7 +1,9 @@
 #!/usr/bin/env bash
 # Times a shortened swarm_against_others in one job and in two, with a core each and an empty cache of programs.
+# Stores the row in docs/measurements, so start it in the repository's root.
 # Fails unless both give the same points, and two jobs are 1.7 times as fast by the medians of $1 rounds (default 3).
 set -euo pipefail
+root=$PWD
 cd "$(mktemp -d)"
 trap 'rm -rf "$PWD"' EXIT
 
@@ -25,8 +27,11 @@ for round in $(seq "${1:-3}"); do
   done
   cmp "$round-1/points.csv" "$round-2/points.csv"
 done
-python -c '
+PYTHONPATH=$root python -c '
 import numpy as np
-ratio = np.median(np.loadtxt("seconds-1")) / np.median(np.loadtxt("seconds-2"))
+from tools import store_benchmarks
+one, two = (np.median(np.loadtxt(f"seconds-{jobs}")) for jobs in (1, 2))
+store_benchmarks.store_rows("two_jobs", [{"one job (s)": f"{one:g}", "two jobs (s)": f"{two:g}"}])
+ratio = one / two
 print(f"two jobs are {ratio:.2f} times as fast")
 raise SystemExit(int(ratio < 1.7))'

@@ -121,18 +121,16 @@ def time_steps(
     relaxations = [(label, count) for label in relaxed.CASES for count in counts] if has_relaxed else []
     other_sections = "" if markdown is None else "".join(read_parts(markdown).values())
     mechanism_rates = list[rates.Rate]()
-    rows = list[grid.Row]()
+    measured: dict[tuple[Any, ...], grid.Row] = {}
 
     def write_markdown() -> None:
         if markdown is not None:  # write after each measurement, in case the compiler aborts the process
-            markdown.write_text(_markdown_page(rows, mechanism_rates) + other_sections, encoding="utf-8")
+            tables = _markdown_page(list(measured.values()), mechanism_rates)
+            markdown.write_text(tables + other_sections, encoding="utf-8")
 
-    def measure_row(measure: Callable[..., grid.Row], *case: Any) -> None:
-        attempt = partial(measure, *case, num_rounds=rounds, devices_per_worker=per_worker)
-        row = attempt()
-        if grid.is_disturbed(row, rows):
-            row = attempt()
-        rows.append(row)
+    def measure_row(*case: Any) -> None:
+        measure: Callable[..., grid.Row] = relaxed.measure if case in relaxations else grid.measure
+        measured[case] = measure(*case, num_rounds=rounds, devices_per_worker=per_worker)
         write_markdown()
 
     def measure_rates() -> None:
@@ -140,9 +138,13 @@ def time_steps(
         write_markdown()
 
     _measure_each("mechanisms", [()] if has_rates else [], measure_rates, failures)
-    _measure_each("timing", cases, partial(measure_row, grid.measure), failures)
-    _measure_each("relaxations", relaxations, partial(measure_row, relaxed.measure), failures)
+    _measure_each("timing", cases, measure_row, failures)
+    _measure_each("relaxations", relaxations, measure_row, failures)
+    # at the end, since only a later row may show that the machine was busy
+    disturbed = [case for case, row in measured.items() if grid.is_disturbed(row, measured.values())]
+    _measure_each("disturbed rows", disturbed, measure_row, failures)
 
+    rows = list(measured.values())
     missed = [row.limit is not None and row.ratio > row.limit for row in rows]
     title = "one step of all workers, compared with the best hand-written loop"
     page().print(_table(title, GRID_COLUMNS, [_grid_cells(row, rows) for row in rows], missed), *_footnotes(rows))

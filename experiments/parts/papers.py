@@ -667,6 +667,8 @@ def expected(claim: Mapping[str, Any]) -> str:
 
 def measured(claim: Mapping[str, Any]) -> str:
     """Return the estimate of a stored claim, with its confidence interval."""
+    if claim["expected"] == judging.NOT_REACHED:
+        return "–"
     middle, low, high = (math.nan if claim[end] is None else float(claim[end]) for end in ("measured", "low", "high"))
     return f"{middle:.4g}" if low == high else f"{middle:.4g} [{low:.4g}, {high:.4g}]"
 

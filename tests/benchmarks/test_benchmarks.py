@@ -76,7 +76,9 @@ def test_results_survive_a_failing_case_and_an_interruption(tmp_path, monkeypatc
     assert failure["error"] == ("interrupted" if measured == 1 else "RuntimeError: no memory")
 
 
-@pytest.mark.parametrize(("ideals", "kept"), [((30, 36), 36), ((30, 46, 31), 31), ((30, 46, 47), 47)])
+@pytest.mark.parametrize(
+    ("ideals", "kept"), [((30, 36), 36), ((30, 46, 31), 31), ((30, 46, 47), 47), ((46, 31, 30), 31)]
+)
 def test_a_row_of_a_busy_machine_is_measured_again_and_then_named(tmp_path, monkeypatch, capsys, ideals, kept):
     rows = [grid.Row("local_sgd", "cnn", 8, "cpu", 1, 35.0, ideal, 1.0, 8, 1.0, 0, 0, None) for ideal in ideals]
     monkeypatch.setattr(grid, "measure", lambda *_, **__: rows.pop(0))
