@@ -624,7 +624,7 @@ def client_accuracy(problem: Problem, every: int, *, summary: str = "each") -> M
             and "worst" give float[], over the other clients, which count equally.
 
     Raises:
-        ValueError: the problem's test examples have no owners.
+        ValueError: the problem does not know the owners of its test examples.
     """
     arguments.one_of("summary", summary, accuracies.SUMMARIES)
     arguments.positive_integer("every", every)

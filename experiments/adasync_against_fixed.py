@@ -282,7 +282,7 @@ def claims(results: Results, config: Config) -> Iterator[Claim]:
             best = min(large, key=lambda row: row["loss"][:, -1].mean())
             text = f"{name}: final training loss of K = {{}} minus that of {label(best)}"
             excess = small["loss"][..., -1] - best["loss"][:, -1:]
-            # a run that has diverged has no final loss, and no floor
+            # a run that has diverged has not reached a floor
             yield claim(text, excess, above(0), small["K"], id="floor_reached").unless_ended(np.isnan(excess))
     baseline = results.where(K=max(config.fixed)).rows[0]
     yield baselines.claim_learnt(label(baseline), 100 * baseline["accuracy"][:, -1], None)

@@ -168,7 +168,7 @@ def claims(results: Results, _: Config) -> Iterator[Claim]:
 
 
 def table(results: Results, _: Config) -> list[tables.Titled]:
-    """Show our accuracies beside the published ones."""
+    """Show our accuracies next to the published ones."""
     caption = "test accuracy after the last round, per cent; published: Flower's, and after a slash the authors'"
     return table_cells.titled(results, caption)
 

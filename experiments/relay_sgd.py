@@ -270,7 +270,7 @@ def claims(results: Results, config: Config) -> Iterator[Claim]:
 
 
 def table(results: Results, _: Config) -> list[tables.Titled]:
-    """Show our accuracies beside the published ones."""
+    """Show our accuracies next to the published ones."""
     return table_cells.titled(results, "the worst worker's test accuracy in the last five epochs, per cent")
 
 

@@ -59,7 +59,7 @@ def longest(period: int, first_exchange: int | None) -> int:
 
 
 def round_lengths(given: Mapping[str, Any]) -> tuple[int, int] | None:
-    """Return T and H from a method's arguments; None if its rounds have no fixed length.
+    """Return T and H from a method's arguments; None if its rounds vary in length.
 
     Each step of a method without local steps is a round.
     """

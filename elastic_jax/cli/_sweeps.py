@@ -181,7 +181,7 @@ def study(
             f"The results are in {run_dir}"
         )
         tables.save(columns, run_dir / "sweep.csv")
-        if metric not in LABELS:  # a distance has no best point
+        if metric not in LABELS:  # no point is best by a distance
             for name in ("table.tex", "table.md"):
                 tables.save(comparisons.paper_table(result, mean_of_last=mean_of_last), run_dir / name)
         with look.styled():

@@ -12,6 +12,8 @@ from elastic_jax.metrics import Metric, Running
 from elastic_jax.run._storage import measurements
 
 FOLDER = "tensorboard"
+MAX_POINTS = 2000
+"""Most points of a curve, besides its last. Each takes longer to write than a step of a small problem."""
 
 
 def writer_class() -> Any:
@@ -26,9 +28,17 @@ def writer_class() -> Any:
 
 
 @contextmanager
-def watching(run_dir: Path, metrics: Mapping[str, Metric], *, has_seeds: bool) -> Iterator[Callable[..., None]]:
-    """Yield a `watch` for `run.run` that writes each metric's mean over seeds and workers."""
+def watching(
+    run_dir: Path, metrics: Mapping[str, Metric], length: int, *, has_seeds: bool
+) -> Iterator[Callable[..., None]]:
+    """Yield a `watch` for a run of `length` steps, which writes each metric's mean over seeds and workers."""
     writers: list[Any] = []
+    parts: dict[str, int] = {}
+
+    def is_written(name: str, step: int) -> bool:
+        """Return whether this is a curve's last point, or its first in one of `MAX_POINTS` parts of the run."""
+        previous, parts[name] = parts.get(name), step * MAX_POINTS // length
+        return parts[name] != previous or step == length - 1
 
     def watch(num_steps: int, seen: Mapping[str, Any]) -> None:
         rows = {name: seen[name] for name in metrics.keys() & seen.keys()}
@@ -43,7 +53,7 @@ def watching(run_dir: Path, metrics: Mapping[str, Metric], *, has_seeds: bool) -
             (int(step), name, float(value))
             for name, (steps, values) in curves.items()
             for step, value in zip(steps, values.mean(axis=(0, 2)), strict=True)
-            if not np.isnan(value)
+            if not np.isnan(value) and is_written(name, int(step))
         )
         if points and not writers:  # a resumed run repeats what came after its checkpoint
             writers.append(writer_class()(str(run_dir / FOLDER), purge_step=points[0][0], flush_secs=10))

@@ -141,7 +141,8 @@ def start_of(prepared: Prepared, proofs: Proofs | None, *, to_tensorboard: bool 
 
 def _with_tensorboard(prepared: Prepared, watch: Callable[..., None] = lambda *_: None, **options: Any) -> run.Result:
     given = prepared.start.keywords
-    with _tensorboard.watching(prepared.run_dir, given["metrics"], has_seeds=given["seeds"] is not None) as write:
+    has_seeds = given["seeds"] is not None
+    with _tensorboard.watching(prepared.run_dir, given["metrics"], given["num_steps"], has_seeds=has_seeds) as write:
 
         def watch_and_write(*news: Any) -> None:
             write(*news)

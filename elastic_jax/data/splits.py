@@ -313,9 +313,11 @@ def _equal_shards(
     while done < len(labels):
         # the draws hold until a label is used up; few of them are made in vain
         available = np.flatnonzero(left)
-        turns = np.arange(done, min(len(labels), done + max(64, left[available].min())))
-        scores = log_weights[np.ix_(turns % num_workers, available)]
-        drawn = available[np.argmax(scores + rng.gumbel(size=scores.shape), axis=1)]
+        count = min(len(labels) - done, max(64, left[available].min()))
+        logs = log_weights[np.ix_((done + np.arange(min(count, num_workers))) % num_workers, available)]
+        ends = np.exp(logs - logs.max(axis=1, keepdims=True)).cumsum(axis=1)
+        points = rng.random((-(-count // len(ends)), len(ends), 1)) * ends[:, -1:]
+        drawn = available[np.count_nonzero(points > ends, axis=2).ravel()[:count]]
         is_over = np.bincount(drawn, minlength=len(left)) > left
         num_valid = min(
             (np.flatnonzero(drawn == label)[left[label]] for label in np.flatnonzero(is_over)), default=len(drawn)

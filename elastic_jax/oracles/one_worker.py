@@ -59,7 +59,7 @@ class OfLoss(partial[tuple[Array, Params]]):
     shard_sizes: tuple[int, ...] = ()
     """The number of examples of each worker, if the problem has supplied them."""
     test_owners: Any = None
-    """int32[k]: the worker that owns each test example, or -1; None if they have no owners."""
+    """int32[k]: the worker that owns each test example, or -1; None if that is unknown."""
     ranks: tuple[Any, tuple[int, ...] | None] = (None, None)
     """A cache of the last call of `forward_pass.ranks`.
 

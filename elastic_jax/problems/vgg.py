@@ -62,7 +62,7 @@ class WithHead(VGG):
     @nn.compact
     def __call__(self, inputs: Array) -> Array:
         """Apply the layers."""
-        # He's initial values, without which so deep a network hardly learns if it has no normalisation
+        # He's initial values, without which so deep a network hardly learns unless it is normalised
         hidden = _features(self, inputs, kernel_init=nn.initializers.variance_scaling(2.0, "fan_out", "normal"))
         for width in self.head:
             hidden = nn.Dropout(self.dropout, deterministic=False)(hidden)

@@ -72,7 +72,9 @@ def test_the_page_runs_and_shows_the_lines_of_its_example():
     assert len(list(Path("runs").glob("*/table.tex"))) == 2
 
 
-def test_tensorboard_gets_the_curves():
+@pytest.mark.parametrize(("max_points", "written"), [(2000, [0, 10, 20, 29]), (2, [0, 20, 29])])
+def test_tensorboard_gets_the_curves(monkeypatch, max_points, written):
+    monkeypatch.setattr("elastic_jax.cli._tensorboard.MAX_POINTS", max_points)
     protos = pytest.importorskip("tensorboardX.proto.event_pb2")
     command(f"train --algorithm ddp {DIGITS} --num-steps 30 --tensorboard --run-dir run")
     (file,) = Path("run/tensorboard").iterdir()
@@ -82,7 +84,8 @@ def test_tensorboard_gets_the_curves():
         event, content = protos.Event.FromString(content[12:end]), content[end + 4 :]
         losses.update((event.step, value.simple_value) for value in event.summary.value if value.tag == "loss")
     steps, values = run.read("run").history["loss"]
-    assert losses == pytest.approx(dict(zip(steps.tolist(), values.ravel().tolist(), strict=True)))
+    stored = dict(zip(steps.tolist(), values.ravel().tolist(), strict=True))
+    assert losses == pytest.approx({step: stored[step] for step in written})
 
 
 @pytest.mark.parametrize(
