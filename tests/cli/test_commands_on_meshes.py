@@ -162,7 +162,7 @@ def test_steps_are_timed_with_shared_workers(monkeypatch):
 def test_a_dry_run_counts_the_states_that_a_device_holds_and_writes_no_folder(command, num_held, capsys):
     record = written(f"{command} {SHARED} --checkpoint-every 2 --dry-run")
     assert os.listdir() == ["result.json"]
-    assert documented.lacking("reproduce --dry-run", record) == ["usable_bytes"]
+    assert documented.lacking("reproduce --dry-run", record) == []
     copies = 3 if command.startswith("train") else 1  # with the outer parameters and their momentum
     for program in record["programs"]:
         assert program["name"].endswith("_sgd")

@@ -115,7 +115,7 @@ def test_the_documented_sweep_measures_the_cost_of_unequal_speeds(tmp_path, monk
     subprocess.run([sys.executable, "-m", "elastic_jax.cli", *shlex.split(line)[1:]], check=True)
 
     def objectives(table):
-        return [float(value) for value in re.findall(r"\| (0\.0\d+) \[", table)]
+        return [float(value) for value in re.findall(r" (0\.0\d+) \[", table)]
 
     measured = objectives(Path("runs/sweep-mlp-digits-0/comparison.md").read_text(encoding="utf-8"))
     assert len(measured) == 2

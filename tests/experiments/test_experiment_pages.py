@@ -112,7 +112,7 @@ def test_no_claim_of_a_paper_is_left_out():
 def test_only_a_figure_whose_published_values_agree_is_reproduced(kind, holds, outcome):
     row = kind("a figure", "translation", "^sign", size="^size")
     claims = [{**CLAIM, "claim": text, "holds": each} for text, each in zip(("sign", "size"), holds, strict=True)]
-    assert papers.line(row, {"translation": {"claims": claims}})[1:3] == (row.status, outcome)
+    assert papers.line(row, {"translation": {"claims": claims}})[1:3] == (papers.IN_TABLES[row.status], outcome)
 
 
 def test_a_published_value_is_compared_with_the_band():
