@@ -282,10 +282,18 @@ def claims(results: Results, config: Config) -> Iterator[Claim]:
             best = min(large, key=lambda row: row["loss"][:, -1].mean())
             text = f"{name}: final training loss of K = {{}} minus that of {label(best)}"
             excess = small["loss"][..., -1] - best["loss"][:, -1:]
-            # a run that has diverged has not reached a floor
-            yield claim(text, excess, above(0), small["K"], id="floor_reached").unless_ended(np.isnan(excess))
+            yield _claim_floor(text, excess, small["K"])
     baseline = results.where(K=max(config.fixed)).rows[0]
     yield baselines.claim_learnt(label(baseline), 100 * baseline["accuracy"][:, -1], None)
+
+
+def _claim_floor(text: str, excess: np.ndarray, small: np.ndarray) -> Claim:
+    """Judge that `excess` float[S, m] is positive. A K that has diverged is not judged, but the others can fail."""
+    has_diverged = np.isnan(excess).any(axis=0)
+    of_others = claim(text, np.where(has_diverged, 1.0, excess), above(0), small, id="floor_reached")
+    if not of_others.holds:
+        return of_others
+    return claim(text, excess, above(0), small, id="floor_reached").unless_ended(has_diverged)
 
 
 def table(results: Results, config: Config) -> list[tables.Titled]:

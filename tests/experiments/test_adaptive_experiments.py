@@ -128,6 +128,7 @@ class TestAdaSync:
             ((0.9, 0.6, 0.7, 0.8, 0.4), ["holds", "fails"]),
             ((0.3, 0.6, 0.5, 0.7, 0.4), ["holds", "fails"]),
             ((np.nan, 0.6, 0.5, 0.7, 0.4), ["holds", "undecided"]),
+            ((np.nan, 0.45, 0.5, 0.7, 0.4), ["holds", "fails"]),
         ],
     )
     def test_its_loss_is_compared_and_both_small_k_must_be_overtaken(self, losses, verdicts):
