@@ -374,14 +374,14 @@ def _repeated(shares: Shares, num_pushes: int) -> Shares:
         firsts = range(0, math.lcm(len(matrices), num_pushes), num_pushes)
         limits.check_matrices(len(firsts), shares.num_workers, {"num_pushes": num_pushes})
         pushes = ([matrices[(first + push) % len(matrices)] for push in range(num_pushes)] for first in firsts)
-        matrices = np.stack([functools.reduce(_followed_by, in_order) for in_order in pushes])
+        matrices = np.stack([functools.reduce(_matrix_of_both, in_order) for in_order in pushes])
     repeated: dict[str, Any] = {"shares": shares, "num_pushes": num_pushes}
     matrix = partial(_matrix_of_pushes, **repeated) if matrices is None else partial(_matrix_in_turn, matrices=matrices)
     push, num_messages = partial(_push_again, matrix=matrix, **repeated), partial(_messages_of_pushes, **repeated)
     return shares._replace(push=push, matrix=matrix, num_messages=num_messages, matrices=matrices)
 
 
-def _followed_by(earlier: np.ndarray, later: np.ndarray) -> np.ndarray:
+def _matrix_of_both(earlier: np.ndarray, later: np.ndarray) -> np.ndarray:
     return np.asarray(sparse_matrices.as_factor(later) @ earlier)
 
 

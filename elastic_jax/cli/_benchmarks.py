@@ -121,6 +121,8 @@ def time_steps(
     relaxations = [(label, count) for label in relaxed.CASES for count in counts] if has_relaxed else []
     other_sections = "" if markdown is None else "".join(read_parts(markdown).values())
     mechanism_rates = list[rates.Rate]()
+    measures: dict[tuple[Any, ...], Callable[..., grid.Row]] = dict.fromkeys(cases, grid.measure)
+    measures.update(dict.fromkeys(relaxations, relaxed.measure))
     measured: dict[tuple[Any, ...], grid.Row] = {}
 
     def write_markdown() -> None:
@@ -129,8 +131,7 @@ def time_steps(
             markdown.write_text(tables + other_sections, encoding="utf-8")
 
     def measure_row(*case: Any) -> None:
-        measure: Callable[..., grid.Row] = relaxed.measure if case in relaxations else grid.measure
-        measured[case] = measure(*case, num_rounds=rounds, devices_per_worker=per_worker)
+        measured[case] = measures[case](*case, num_rounds=rounds, devices_per_worker=per_worker)
         write_markdown()
 
     def measure_rates() -> None:

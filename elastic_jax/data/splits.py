@@ -315,6 +315,7 @@ def _equal_shards(
         available = np.flatnonzero(left)
         count = min(len(labels) - done, max(64, left[available].min()))
         logs = log_weights[np.ix_((done + np.arange(min(count, num_workers))) % num_workers, available)]
+        # the labels divide a worker's interval by its q, and each of its turns picks a point in that
         ends = np.exp(logs - logs.max(axis=1, keepdims=True)).cumsum(axis=1)
         points = rng.random((-(-count // len(ends)), len(ends), 1)) * ends[:, -1:]
         drawn = available[np.count_nonzero(points > ends, axis=2).ravel()[:count]]

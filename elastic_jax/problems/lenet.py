@@ -1,13 +1,14 @@
 """LeNet, the small convolutional network of federated benchmarks.
 
-    h_l    = max pool 2x2(relu(conv 5x5(h_{l-1})))                 6 and 16 channels, no padding
+    h_l    = relu(max pool 2x2(conv 5x5(h_{l-1})))                 6 and 16 channels, no padding
     logits = dense(relu(dense(relu(dense(flattened(h_2))))))       120 and 84 units
 
 Source: LeCun, Bottou, Bengio, Haffner, Gradient-Based Learning Applied to Document
 Recognition, 1998 (recalled); the sizes are those of NIID-Bench, Li, Diao, Chen, He,
 arXiv 2102.02079 (second hand).
 
-The initial values are drawn as in PyTorch.
+Pooling commutes with relu, and is cheaper before it. The initial values are drawn as in
+PyTorch.
 
 Departures: images with fewer than 16 pixels on a side, such as the embedded digits, are
 padded with zeros to that size.
@@ -44,7 +45,7 @@ class LeNet(nn.Module):
         hidden = jnp.pad(inputs, [(0, 0), *((gap // 2, gap - gap // 2) for gap in missing), (0, 0)])
         for channels in CHANNELS:
             hidden = nn.Conv(channels, (5, 5), padding="VALID", **as_in_pytorch(25 * hidden.shape[-1]))(hidden)
-            hidden = nn.relu(nn.max_pool(hidden, (2, 2), (2, 2)))  # the two commute, and this order is cheaper
+            hidden = nn.relu(nn.max_pool(hidden, (2, 2), (2, 2)))
         hidden = hidden.reshape(hidden.shape[0], -1)
         for width in WIDTHS:
             hidden = nn.relu(nn.Dense(width, **as_in_pytorch(hidden.shape[-1]))(hidden))
