@@ -9,11 +9,12 @@ from pathlib import Path
 
 import jax
 import numpy as np
+import optax
 import pytest
 from commands import exit_status
 from wording import says
 
-from elastic_jax import comparisons, metrics, problems, run
+from elastic_jax import comparisons, figures, metrics, problems, run, tables
 from elastic_jax.algorithms import adasync_sgd, k_sync_sgd, local_sgd
 from elastic_jax.clocks import exponential
 
@@ -313,3 +314,17 @@ def test_the_examples_in_the_documentation_run(tmp_path, monkeypatch, capsys):
     printed = capsys.readouterr().out
     assert "point={'rate': " in printed
     assert [each["t"] for each in logged if "objective" in each] == [*range(0, 1000, 100), 999]
+
+
+def test_a_table_and_a_figure_compare_two_optimisers(tmp_path):
+    problem = problems.problem("log_cosh").build(num_workers=8)
+    measured = {"objective": metrics.objective(problem, 10), "bits": metrics.total_bits(10)}
+    options = {"num_steps": 500, "key": jax.random.key(1), "seeds": 5, "metrics": measured}
+    for name, optimizer in {"sgd": optax.sgd(0.1), "adam": optax.adam(0.01)}.items():
+        algorithm = local_sgd.build(problem.oracle, num_workers=8, period=8, optimizer=optimizer)
+        run.run(algorithm, problem.init, problem.data, run_dir=tmp_path / name, **options)
+    runs = comparisons.read([tmp_path / "sgd", tmp_path / "adam"])
+    tables.save(comparisons.table(comparisons.compare(runs, after=[("bits", 1e5)])), tmp_path / "results.md")
+    with figures.paper("column", font="times"):
+        figures.save_twice(comparisons.draw(runs, x="bits"), tmp_path / "bits")
+    assert "| adam | optimizer=adam | 0.01 | 500 |" in (tmp_path / "results.md").read_text(encoding="utf-8")

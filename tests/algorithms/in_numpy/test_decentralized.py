@@ -278,3 +278,12 @@ def test_swarm_sgd(
             info |= {"bits_sent": is_met * bits, "num_failures": is_met * failed, "elapsed": is_met.sum() / N}
             pair, partners, steps = draw_meeting(run.keys.schedule, topology, parallel, local_steps, distribution)
         yield x.mean(0), info
+
+
+@pytest.mark.parametrize("num_workers", [5, 300], ids=["dense", "sparse"])
+def test_the_matrix_of_two_pushes_applies_the_first_one_first(num_workers):
+    random, kept = np.random.default_rng(0), np.eye(num_workers)
+    first, second = ((kept + random.permutation(kept)) / 2 for _ in range(2))
+    repeated = shares._repeated(shares._cyclic_shares(np.stack([first, second])), 2)
+    assert not np.allclose(second @ first, first @ second)
+    np.testing.assert_array_equal(repeated.matrices, [second @ first])

@@ -81,6 +81,18 @@ def test_a_check_does_not_hold_where_rounding_hides_the_updates(dtype, verdict):
     assert (check.verdict, check.resolution >= 1) == (verdict, verdict == "undecided")
 
 
+@pytest.mark.slow
+@pytest.mark.ci
+def test_local_sgd_is_consistent_and_within_both_bounds():
+    problem, key = problems.quadratic.build(num_workers=4), jax.random.key(0)
+    sgd = algorithms.local_sgd.build(problem.oracle, num_workers=4, step_size=0.05)
+    summary = proofs_check.check_run(sgd, problem.init(key), problem.data, num_steps=200, key=key)
+    assert "is elastically consistent" in words(str(summary))
+    assert summary.is_consistent
+    assert summary.constant <= summary.bound
+    assert summary.distance_in_updates <= summary.bound_in_updates
+
+
 def test_distances_in_updates_and_b_of_a_schedule_have_their_values():
     """With a constant gradient of length 1 and a delay of 2, a view misses α_{t-1} + α_{t-2}."""
     oracle = oracles.from_loss(lambda x, _: x[0])
