@@ -3,6 +3,7 @@
 import jax
 import jax.numpy as jnp
 import numpy as np
+import pytest
 
 from elastic_jax import compressors, mixings, shares, topologies
 from elastic_jax.compressors.compressor import Nearness
