@@ -2,7 +2,7 @@
 
 Ten clients train LeNet for 50 rounds of 10 local epochs, by SGD with momentum. Each starts a round with a new
 optimiser, and counts by its number of examples. A cell is the test accuracy of the global model after the last round.
-FedProx's μ is chosen by that accuracy.
+If FedProx is given several values of μ, that accuracy chooses among them.
 
 The set-up follows the code of the authors, Xtra-Computing/NIID-Bench, and of Aashish Kolluri's replication in Flower.
 """
@@ -23,8 +23,10 @@ from experiments.parts.judging import Claim, listed
 from experiments.parts.table_rows import Row
 
 QUESTION = question_of(__doc__)
-ANSWER = "No run is stored yet."
-CAPTION = "Dotted lines are the published accuracies."
+ANSWER = "On Fashion-MNIST with Dirichlet 0.5, all four reach 88.4 to 88.6 %, within half a point of Flower's runs."
+CAPTION = (
+    "Hollow markers are Flower's accuracies, if there are any. The first tenth of the rounds may lie below the axis."
+)
 
 VARIANTS = {
     "FedAvg": "federated_averaging_sgd",
@@ -178,16 +180,26 @@ def plot(results: Results, config: Config) -> Figure:
     figure, axes = figures.panels(len(config.datasets), len(config.splits), height=1 + 1.8 * len(config.datasets))
     for axis, (heading, cells) in zip(axes.flat, results.groups("column"), strict=True):
         for index, cell in enumerate(cells):
+            marker = figures.MARKERS[index % len(figures.MARKERS)]
             look = figures.CURVES[index % len(figures.CURVES)]
             band = bands.of_accuracy(100 * cell["curve"][:, 1:])
             figures.draw(axis, cell["round"][0, 1:], band, label=figures.plain_text(cell["method"]), **look)
             if cell["published"] is not None:
-                axis.axhline(cell["published"], color=look["color"], linestyle=":", linewidth=0.8)
+                place = config.num_rounds * (1.04 + 0.02 * index)  # side by side, since some are equal
+                axis.plot(place, cell["published"], marker, color=look["color"], markerfacecolor="none")
+        axis.set_ylim(_shown_range(cells, max(1, config.num_rounds // 10)))
         axis.set(xlabel="round", title=figures.plain_text(heading.replace(", ", "\n" if axes.size > 2 else ", ")))
     for axis in axes[:, 0]:
         axis.set_ylabel("test accuracy (%)")
     figures.legend(figure, axes, columns=5)
     return figure
+
+
+def _shown_range(cells: Results, first_round: int) -> tuple[float, float]:
+    """Return limits in per cent that leave out the steep start, next to which all methods would look the same."""
+    curves = np.nan_to_num([100 * cell["curve"] for cell in cells])
+    published = [cell["published"] for cell in cells if cell["published"] is not None]
+    return min([curves[..., first_round:].min(), *published]) - 0.5, max([curves.max(), *published]) + 0.5
 
 
 main = experiment(QUESTION, measure, claims, plot, table, write_more=table_cells.save_latex)

@@ -500,8 +500,20 @@ PAPERS = (
         "NIID-Bench",
         "https://arxiv.org/abs/2102.02079",
         "second hand",
-        "[One command](published_tables.md) makes its table, but we have stored no run yet.",
-        (Row("Table 3: four methods on unequal labels", "niid_bench", "published", size="published"),),
+        "In the one setting that we ran, all four methods are within half a point of Flower's replication.",
+        (
+            Row(
+                "Fashion-MNIST with Dirichlet 0.5",
+                "niid_bench",
+                "published",
+                "one seed, and only μ = 0.01",
+                "published",
+            ),
+            Row(
+                "The other data sets and splits",
+                set_up="they are size `paper` of `niid_bench`, which needs an accelerator",
+            ),
+        ),
         authors="Diao",
     ),
     Paper(

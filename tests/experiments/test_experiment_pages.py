@@ -23,7 +23,7 @@ CLAIM = {"claim": "a | b*", "expected": "> 1", "measured": 2.0, "low": 1.5, "hig
 
 
 def test_every_experiment_has_a_stored_answer():
-    assert set(experiments.names()) - set(ANSWERS) == {"niid_bench"}  # its size small takes hours; the manual says so
+    assert set(experiments.names()) == set(ANSWERS)
 
 
 def test_pages_are_those_of_the_answers():

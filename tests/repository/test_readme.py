@@ -1,5 +1,6 @@
 """Every command of the README runs as it stands, and prints what the README shows."""
 
+import json
 import os
 import re
 import shlex
@@ -45,3 +46,10 @@ def test_the_variant_is_that_of_the_file_that_new_writes():
     _, *body = re.findall(r"^```py\n(.*?)^```", README, re.DOTALL | re.MULTILINE)[0].splitlines()
     assert EQUATIONS in source
     assert [line for line in body if line.removesuffix("...)") not in source] == []
+
+
+def test_the_published_table_is_the_stored_one():
+    stored = json.loads((ROOT / "docs/experiments/niid_bench.json").read_bytes())["table"]
+    rows = [line.strip("| ").split(" | ") for line in stored.splitlines()[2:6]]
+    for title, cells in zip(("(%)", "ours, one seed", "by Flower"), zip(*rows, strict=True), strict=True):
+        assert f"{title} | {' | '.join(cells)} |" in README
