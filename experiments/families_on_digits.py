@@ -360,14 +360,14 @@ def draw(rows: list[Row]) -> Figure:
 
     for index, row in enumerate(rows):
         lap, number = divmod(index, len(figures.CURVES))
-        style = figures.CURVES[number] | {"marker": ("", *figures.MARKERS)[lap], "markevery": 8}
+        style = figures.CURVES[number] | {"marker": figures.MARKERS[(number + lap) % len(figures.MARKERS)]}
         sent = row.bits[0] / 1e6
         for axis, points, is_visible in (
             (by_gradients, row.steps * row.num_active, sent >= 0),
             (by_bits, sent, sent > 0),
         ):
             low, high, mean = (function(row.losses[:, is_visible], axis=0) for function in (np.min, np.max, np.mean))
-            axis.plot(points[is_visible], mean, **style)
+            axis.plot(points[is_visible], mean, markevery=(0.03 * (index % 6), 0.2), **style)
             axis.fill_between(points[is_visible], low, high, color=style["color"], alpha=0.15, linewidth=0)
         _draw_constant(constants, index, row, style)
 
@@ -386,7 +386,7 @@ def draw(rows: list[Row]) -> Figure:
 def _draw_constant(axis: Axes, index: int, row: Row, style: dict[str, Any]) -> None:
     """Draw B and its bound in one line, after a sample of the row's curves: these lines are the figure's legend."""
     across = axis.get_yaxis_transform()  # x as a fraction of the axis, y in rows
-    axis.plot([-0.11, -0.02], [index, index], transform=across, clip_on=False, **style)
+    axis.plot([-0.11, -0.065, -0.02], 3 * [index], transform=across, clip_on=False, markevery=[1], **style)
     if not row.constant > 0:
         text = "0: every view is x" if row.constant == 0 else "diverged"
         axis.text(0.01, index, text, transform=across, va="center")

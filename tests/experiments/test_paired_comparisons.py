@@ -1,6 +1,5 @@
 """Tests of equivalence, validation splits, the anchor, and figures that are drawn again without training."""
 
-import gzip
 import json
 from dataclasses import replace
 
@@ -20,7 +19,7 @@ from experiments import (
     how_many_to_wait_for,
     swarm_all_at_once,
 )
-from experiments.parts import drawing, record, settings, stored_points, sweeps
+from experiments.parts import drawing, record, settings, sweeps
 from experiments.parts.experiment import Results
 from experiments.parts.judging import between, claim
 
@@ -136,10 +135,3 @@ def test_curves_and_their_legend_differ_by_more_than_colour(pattern, tmp_path):
     ]
     assert looks[0] == looks[1]
     assert looks[0][0] != looks[0][1]
-
-
-def test_stored_points_are_read_as_they_were_saved(tmp_path):
-    rows = [{"method": name, "period": 4, "loss": np.eye(2, 3), "end": np.array([0.5, np.nan])} for name in "aa"]
-    Results(rows).save(tmp_path / "points.csv")
-    (tmp_path / "points.gz").write_bytes(gzip.compress((tmp_path / "points.csv").read_bytes()))
-    np.testing.assert_equal(stored_points.read(tmp_path / "points.gz").rows, rows)

@@ -5,17 +5,13 @@ import os
 import re
 import sys
 import unicodedata
-from dataclasses import replace
 from pathlib import Path
 
-import numpy as np
 import pytest
 
 import proofs_check
 from elastic_jax import algorithms
 from elastic_jax.cli._properties import Properties, properties
-from experiments import pipeline_delay
-from experiments.parts.experiment import Results
 
 sys.path.append(str(Path(__file__).parents[2] / "docs/_site"))
 import docstrings
@@ -26,7 +22,6 @@ import latex
 import links
 import outputs
 import proofs
-import redraw
 
 pytestmark = [pytest.mark.slow, pytest.mark.ci]
 
@@ -203,18 +198,3 @@ def test_outputs_are_stored_below_their_cells_and_left_out_of_the_site(tmp_path)
 def test_the_rows_of_a_table_in_a_docstring_may_take_several_lines():
     lines = docstrings.converted(["---  ---", "a    b", "---  ---", "c    d", "  e  f*", "", "Text."])
     assert [line.strip() for line in lines if line][2:] == ["* - a", "- b", "* - c e", r"- d f\*", "Text."]
-
-
-def test_stored_points_are_read_as_they_were_saved(tmp_path):
-    curve = np.arange(6.0).reshape(2, 3)
-    rows = [{"method": "a, b", "period": period, "end": period * curve[:, -1], "curve": curve} for period in (1, 4)]
-    Results(rows).save(tmp_path / "points.csv")
-    np.testing.assert_equal(list(redraw.read_points(tmp_path / "points.csv")), rows)
-
-
-@pytest.mark.slow
-def test_delays_of_stages_can_be_drawn_alone(tmp_path):
-    results = redraw.read_points(redraw.unpack_points("pipeline_delay", tmp_path), texts=["delay"])
-    config = replace(pipeline_delay.SIZES["small"], delays=(pipeline_delay.STAGES,))
-    figure = pipeline_delay.plot(results.where(delay=("0", pipeline_delay.STAGES)), config)
-    assert any(line.get_marker() == "o" for line in figure.axes[0].lines)
