@@ -16,7 +16,7 @@ import experiments
 from elastic_jax import data
 from elastic_jax.data import checksums, stand_ins
 from elastic_jax.problems import resnet
-from experiments.parts import images, language_training, settings
+from experiments.parts import images, language_training, settings, table_cells
 
 MAY_BE_CUT = {
     "steps": r"num_(\w+_)?steps|search_steps|(num_|pilot_)?epochs|(num_)?(gradients|rounds)|horizon"
@@ -110,6 +110,7 @@ def test_size_paper_runs_to_its_figure(name, tmp_path, as_users_run, monkeypatch
     jax.clear_caches()  # hundreds of programs would fill the memory
     monkeypatch.setattr(resnet, "build", lambda **options: build(**options | {"width": 2}))
     monkeypatch.setattr(data, "load", few_examples)
+    monkeypatch.setattr(table_cells, "is_as_published", lambda *_: True)  # or a table would tune its step sizes
     monkeypatch.setitem(script.SIZES, "paper", config)  # with changes, a failure of the claims would only be a warning
     with stand_ins.allowed() as replaced:
         answer = script.main(config, size="paper", run_dir=tmp_path)
