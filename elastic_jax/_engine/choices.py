@@ -1,7 +1,7 @@
 """The engine's choices for each platform, in one table.
 
 All choices give the same results, up to rounding. `make accelerator` races the
-alternatives. The GPU's row rests on the counts of its compiler, and not on times.
+alternatives. The GPU's row has the winners on an H200, see docs/benchmarks.md.
 """
 
 from contextlib import AbstractContextManager, nullcontext
@@ -19,25 +19,17 @@ class Choices(NamedTuple):
     convolutions: str = "mapped"
     """The form of the workers' convolutions, see `stacked_layers.FORMS`."""
     narrow_convolutions: str | None = None
-    """Another form for those whose channels are not a multiple of 8."""
-    wide_convolutions: str | None = None
-    """Another form for those whose filters are about as large as their patches."""
-    pools_by_comparing: bool = False
-    """True if the gradient of max pooling is computed without a scatter."""
+    """Another form for those with fewer than 8 channels on one side."""
+    wide_pixels: int = 0
+    """A convolution takes patches if a worker's batch has at most so many pixels for each channel."""
     multiplies_matrices: bool = False
     """True if the factors of a dense layer's gradient are first reshaped to matrices."""
     picks_by_comparing: bool = False
     """True if the loss of a language model picks its targets' logits without a gather."""
-    steps_per_test: int = 1
-    """Steps between two tests of the loop."""
-    loop_options: tuple[tuple[str, Any], ...] = ()
-    """Options of XLA for the loop of a run, such as what its CUDA graphs take."""
     groups_lanes: bool = False
     """True if seeds that do not all fit into memory step in groups, and not one by one."""
     stacks_leaves: bool = False
     """True if leaves of equal shape are compressed together."""
-    longest_sorted: int = 4096
-    """Longest vector whose top k a GPU finds by XLA's top-k, and not by radix selection."""
     evaluated_bytes: int = 0
     """Size up to which the largest array of an evaluation grows by taking several blocks at once."""
     attention: str = "xla"
@@ -47,7 +39,17 @@ class Choices(NamedTuple):
 PLAIN = Choices()
 TABLE = {
     "cpu": PLAIN,
-    "gpu": Choices(convolutions="summed", groups_lanes=True),
+    "gpu": Choices(
+        convolutions="summed",
+        narrow_convolutions="patches",
+        wide_pixels=8,
+        multiplies_matrices=True,
+        picks_by_comparing=True,
+        groups_lanes=True,
+        stacks_leaves=True,
+        evaluated_bytes=2**28,
+        attention="cudnn",
+    ),
     "tpu": PLAIN,
 }
 

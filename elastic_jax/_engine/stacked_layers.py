@@ -26,8 +26,6 @@ Form = Callable[..., Array]
 
 ALIGNED = 8
 """Tensor cores read this many channels at a time."""
-PIXELS_PER_CHANNEL = 4
-"""A layer is wide if a worker's batch has at most so many pixels for each channel."""
 MAX_OFFSETS = 49
 """Most pixels of a filter whose convolution becomes a product. Each is a slice to compile."""
 
@@ -38,8 +36,6 @@ def rewrite(function: Callable[..., Any]) -> Callable[..., Any]:
     rules: dict[str, Any] = {}
     if chosen.convolutions != "mapped":
         rules[CONVOLUTION] = partial(_convolution, chosen)
-    if chosen.pools_by_comparing:
-        rules["select_and_scatter_add"] = _pooling_gradient
     if chosen.multiplies_matrices:
         rules["dot_general"] = _product
     return partial(rewriting.call, rules, function) if rules else function
@@ -60,10 +56,10 @@ def _convolution(chosen: choices.Choices, equation: JaxprEqn) -> Form | None:
     channels, window = sizes[:2], sizes[2:]
 
     form = chosen.convolutions
-    if any(size % ALIGNED for size in channels):
+    if min(channels) < ALIGNED:
         form = chosen.narrow_convolutions or form
-    elif num_pixels <= PIXELS_PER_CHANNEL * max(channels):
-        form = chosen.wide_convolutions or form
+    elif num_pixels <= chosen.wide_pixels * max(channels):
+        form = "patches"
     if form == "patches" and math.prod(window) > MAX_OFFSETS:
         form = "summed"
     is_unchanged = form == "summed" and not _is_of_filter(numbers)
@@ -108,21 +104,6 @@ def _as_summed(lhs: Array, rhs: Array, **settings: Any) -> Array:
 def _fold(rows: Array, axis: int) -> Array:
     """Merge the workers [k, ...] into an axis of their rows, as its outer part."""
     return lax.collapse(jnp.moveaxis(rows, 0, axis), axis, axis + 2)
-
-
-def _as_padded(lhs: Array, rhs: Array, **settings: Any) -> Array:
-    """Convolve with channels of zeros added, which XLA does not do for groups."""
-    numbers = settings["dimension_numbers"]
-    shape = jax.eval_shape(partial(lax.conv_general_dilated, **settings), lhs, rhs).shape
-
-    def pad(array: Array, axes: Sequence[int]) -> Array:
-        return jnp.pad(array, [(0, -size % ALIGNED if axis in axes else 0) for axis, size in enumerate(array.shape)])
-
-    if _is_of_filter(numbers):
-        result = _as_summed(pad(lhs, numbers.lhs_spec[:1]), pad(rhs, numbers.rhs_spec[:1]), **settings)
-    else:
-        result = _as_summed(pad(lhs, numbers.lhs_spec[1:2]), pad(rhs, numbers.rhs_spec[:2]), **settings)
-    return lax.slice(result, [0] * len(shape), shape)
 
 
 def _as_patches(
@@ -193,7 +174,7 @@ def _shifted(images: Array, starts: np.ndarray, sizes: Sequence[int], strides: S
     return lax.slice(images, (0, *starts, 0), (len(images), *limits, images.shape[-1]), (1, *strides, 1))
 
 
-FORMS: dict[str, Form] = {"summed": _as_summed, "padded": _as_padded, "patches": _as_patches}
+FORMS: dict[str, Form] = {"summed": _as_summed, "patches": _as_patches}
 
 
 def _product(equation: JaxprEqn) -> Form | None:
@@ -220,32 +201,3 @@ def _multiply_matrices(
         shape += factor.shape[cut:] if is_leading else factor.shape[:cut]
     axes = [0 if is_leading else 1 for is_leading in are_leading]
     return jnp.tensordot(matrices[0], matrices[1], axes, **settings).reshape(shape)
-
-
-def _pooling_gradient(equation: JaxprEqn) -> Form | None:
-    """Return a form for max pooling whose windows tile the images."""
-    settings = equation.params
-    window = settings["window_dimensions"]
-    images: Any = equation.invars[1].aval
-    tiles = window == settings["window_strides"] and not any(np.mod(images.shape, window))
-    is_plain = settings["select_prim"].name == "ge" and not np.any(settings["padding"])
-    return partial(_route_to_largest, window=window) if tiles and is_plain and math.prod(window) <= 16 else None
-
-
-def _route_to_largest(cotangents: Array, images: Array, *, window: Sequence[int]) -> Array:
-    """Give each window's cotangent to the first of its largest pixels, without a scatter."""
-    tiled = images.reshape([size for pair in zip(cotangents.shape, window, strict=True) for size in pair])
-    inner = tuple(range(1, tiled.ndim, 2))
-
-    def pixel(offsets: Sequence[int]) -> Array:
-        return tiled[tuple(part for offset in offsets for part in (slice(None), offset))]
-
-    first, *others = map(pixel, np.ndindex(*window))
-    largest, place = first, jnp.zeros(first.shape, jnp.int8)
-    for index, values in enumerate(others, 1):
-        is_kept = largest >= values
-        largest, place = jnp.where(is_kept, largest, values), jnp.where(is_kept, place, np.int8(index))
-    places = jnp.expand_dims(np.arange(math.prod(window), dtype=np.int8).reshape(window), range(0, tiled.ndim, 2))
-    return jnp.where(jnp.expand_dims(place, inner) == places, jnp.expand_dims(cotangents, inner), 0).reshape(
-        images.shape
-    )

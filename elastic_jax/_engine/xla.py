@@ -16,7 +16,6 @@ import numpy as np
 from jax import lax
 
 from elastic_jax._core import platforms
-from elastic_jax._engine import choices
 from elastic_jax._engine.jax_internals import not_intercepted
 
 QUICK = {
@@ -84,11 +83,6 @@ def large_array_options(num_entries: int) -> dict[str, Any]:
     the process if there are too many (JAX 0.10.2).
     """
     return with_users_flags({DISABLED: "gemv-rewriter"}) if num_entries >= 2**31 else {}
-
-
-def loop_options() -> dict[str, Any]:
-    """Return the options that `choices` has for the loop of a run on one device."""
-    return with_users_flags(known_options(dict(choices.current().loop_options)))
 
 
 def in_place_options() -> dict[str, Any]:

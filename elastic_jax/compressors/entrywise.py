@@ -624,6 +624,8 @@ def _bits_seeded(size: int, width: int, *, fraction: float) -> int:
 
 # Select exactly the k largest entries of a vector, fast for all sizes.
 
+LONGEST_SORTED = 4096
+"""Longest vector whose top k a GPU finds by sorting, and not by radix selection."""
 LARGE = 50_000
 """Size above which a CPU uses radix selection, and compresses workers in turn."""
 
@@ -642,7 +644,7 @@ def largest(magnitudes: Array, k: int) -> Array:
     """
     d = magnitudes.size
     if platforms.is_gpu():  # for k > 16 its top-k is a full sort, which is cheap only for short vectors
-        is_top_k_faster = k <= 16 or d <= _engine.choices.current().longest_sorted
+        is_top_k_faster = k <= 16 or d <= LONGEST_SORTED
     else:  # above LARGE, both are equally fast at k/d = 0.7 to 1.3 %, depending on the processor
         is_top_k_faster = d <= LARGE or k <= d // 200
     return by_indices(magnitudes, k) if is_top_k_faster else by_digits(magnitudes, k)

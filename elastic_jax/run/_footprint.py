@@ -31,7 +31,7 @@ from elastic_jax import _engine, base, devices, dry_run, keys, oracles, stacked
 from elastic_jax._core import arguments, frozen_weights, layouts, platforms
 from elastic_jax._core.tracing import or_usual_keys
 from elastic_jax._engine import collectives, packing
-from elastic_jax._engine.xla import large_array_options, loop_options as xla_loop_options
+from elastic_jax._engine.xla import large_array_options
 from elastic_jax._io import units
 from elastic_jax._methods import master_weights
 from elastic_jax.base import Algorithm, Params, PyTree
@@ -220,7 +220,7 @@ def compile_loop(
         data = frozen_weights.attach(jax.tree.map(by_worker, frozen_weights.detach(data)), frozen)
 
     not_donated = key, data, *[np.int32(0)] * 3, np.True_  # the last four are `begin`, `end`, `last` and `may_stop`
-    options = {**(xla_loop_options() if mesh is None else {}), **(options or {})}
+    options = dict(options or {})
     if chip is not None:
         loop = partial(_program.advance, program)
         return _engine.gpu_compiler.compile_for(chip, loop, (core, rows), not_donated, mesh, options)

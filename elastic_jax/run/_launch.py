@@ -38,7 +38,7 @@ from elastic_jax._core import (
     tied,
 )
 from elastic_jax._core.tracing import or_usual_keys, traced_once
-from elastic_jax._engine import packing, xla
+from elastic_jax._engine import packing
 from elastic_jax._engine.jaxprs import selects_between_key_types
 from elastic_jax._io import files
 from elastic_jax._methods import idle_training, master_weights
@@ -367,8 +367,6 @@ def _lay_out(
     may_stop = options.on_divergence != "continue"
     computes_losses = may_stop and (is_plain or not checks_per_chunk)
     program = Program(algorithm, metrics, False, computes_losses, mesh, is_plain=is_plain)
-    if mesh is None:
-        program = program._replace(options=tuple(xla.loop_options().items()))
     key, state, step_shapes = _trace_step(program, options.key, start, feed.data)
 
     # lanes in one batch, or in a loop

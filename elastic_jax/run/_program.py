@@ -64,8 +64,6 @@ class Program(NamedTuple):
     """The equal values of a batch, from `_seeds.plan`; None: nothing is known to be equal."""
     is_plain: bool = False
     """True if the engine is off, so that the loop takes `_reference.step`."""
-    options: tuple[tuple[str, Any], ...] = ()
-    """Options of XLA, see `xla.loop_options`."""
     lanes_at_once: int | None = None
     """The number of a batch's seeds that take a step together; None: all."""
 
@@ -468,7 +466,7 @@ def compiled(program: Program) -> Wrapped:
     return jax.jit(
         partial(advance, program),
         donate_argnums=(0, 1),
-        compiler_options={} if program.is_plain else in_place_options() | dict(program.options),
+        compiler_options={} if program.is_plain else in_place_options(),
     )
 
 
@@ -575,7 +573,7 @@ def _measure_and_step(
         one_step = prune_function(one_step)
         measure = prune_function(measure)
     if not separate_metrics:
-        return _several_steps(program, one_step, partial(_should_continue, program, end, may_stop), carry)
+        return one_step(carry)
 
     t = core.num_steps
     is_any_due = jnp.any(jnp.stack([is_due(metric, t, last) for _, metric in separate_metrics]))
@@ -587,19 +585,7 @@ def _measure_and_step(
         # the step at which this metric is next due, written so that it cannot overflow
         next_due = t + jnp.minimum(next_due - t, metric.every - _remainder(t, metric.every))
     goes_on = partial(_should_continue, program, next_due, may_stop)
-    return lax.while_loop(goes_on, partial(_several_steps, program, one_step, goes_on), (core, rows))
-
-
-def _several_steps(
-    program: Program, one_step: Callable[[Carry], Carry], goes_on: Callable[[Carry], Array], carry: Carry
-) -> Carry:
-    """Take the steps between two tests of the loop. A condition in a CUDA graph needs no test by the host."""
-    number = _engine.choices.current().steps_per_test
-    if number == 1 or program.mesh is not None:
-        return one_step(carry)
-    return lax.fori_loop(
-        0, number, lambda _, carry: stacked.if_due(goes_on(carry), one_step, lambda c: c, carry), carry
-    )
+    return lax.while_loop(goes_on, one_step, (core, rows))
 
 
 def _measure_separately(

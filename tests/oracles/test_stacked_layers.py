@@ -59,15 +59,6 @@ def test_a_form_gives_both_gradients_of_a_convolution(form, case):
     assert_rewritten_equals_plain(jax.value_and_grad(loss, (0, 1)), arguments, convolutions=form)
 
 
-@pytest.mark.parametrize(("side", "window", "stride"), [(6, 2, 2), (6, 3, 3), (7, 2, 2), (7, 3, 2)])
-def test_pooling_gives_a_tie_to_the_same_pixel(side, window, stride):
-    def loss(images, weights):
-        return jnp.sin(weights * nn.max_pool(images, (window, window), (stride, stride))).sum()
-
-    arguments = np.round(normal(0, 2, 3, 2, side, side, 2)), normal(1, 3)
-    assert_rewritten_equals_plain(jax.grad(loss), arguments, pools_by_comparing=True)
-
-
 class Net(nn.Module):
     @nn.compact
     def __call__(self, images):
@@ -93,7 +84,7 @@ def users_gradients():
 def test_a_users_model_gets_the_gradients_of_the_plain_loop(form):
     gradients = users_gradients()
     with jax.numpy_dtype_promotion("standard"), jax.numpy_rank_promotion("allow"):
-        with platforms.tracing_for("gpu"), choices.trying(convolutions=form, pools_by_comparing=True):
+        with platforms.tracing_for("gpu"), choices.trying(convolutions=form):
             found = jax.jit(gradients)()
         with _engine.switched(False):
             expected = jax.jit(gradients)()
@@ -106,7 +97,7 @@ def test_the_workers_of_a_filters_gradient_are_groups_of_the_batch(is_on, expect
     with (
         platforms.tracing_for("gpu"),
         _engine.switched(is_on),
-        choices.trying(narrow_convolutions=None),
+        choices.trying(narrow_convolutions=None, wide_pixels=0),
         jax.numpy_dtype_promotion("standard"),
     ):
         program = jax.make_jaxpr(gradients)().jaxpr

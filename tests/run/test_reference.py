@@ -271,7 +271,7 @@ def reverses_blocks(function, starts, batch_size=None, plain=lax.map):
 ON_A_GPU = {
     "gradients of filters": (
         Job("local_sgd", model=convolving, seeds=2),
-        {"narrow_convolutions": None},
+        {"narrow_convolutions": None, "wide_pixels": 0},
         changed(stacked_layers, "_fold", lambda x: 1.001 * x),
     ),
     "groups of seeds": (Job("parameter_server_sgd", seeds=3), {}, (batching, "vmap", reverses_lanes)),
@@ -281,11 +281,6 @@ ON_A_GPU = {
         changed(kernels, "_map_batched", lambda leaves: leaves[::-1]),
     ),
     "blocks of evaluation": (SYNCHRONOUS, {"evaluated_bytes": 2**28}, (_passes.lax, "map", reverses_blocks)),
-    "several steps": (
-        Job("gossip_sgd", chunk=5),
-        {"steps_per_test": 3},
-        (_program, "_several_steps", lambda _, step, __, carry: step(step(carry))),
-    ),
 }
 
 

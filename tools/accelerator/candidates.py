@@ -7,8 +7,7 @@ from elastic_jax._engine import choices
 from elastic_jax.benchmarks.rows import GPT, LENET, RESNET, VGG, Row
 
 START = choices.PLAIN._replace(convolutions="summed", groups_lanes=True)
-IN_GRAPHS = ("FUSION", "CUBLAS", "CUBLASLT", "CUDNN", "CUSTOM_CALL", "CONDITIONAL", "DYNAMIC_SLICE_FUSION")
-"""Kinds of operations in all candidates' CUDA graphs. Unlike XLA_FLAGS, a program's options take only a whole list."""
+WIDE_PIXELS = (4, 8, 64)
 
 
 class Candidate(NamedTuple):
@@ -22,63 +21,42 @@ class Candidate(NamedTuple):
     """Further arguments of `run.run`."""
 
 
-def _graphs(*kinds: str, mode: str | None = None) -> dict[str, Any]:
-    options = {
-        "xla_gpu_enable_command_buffer": ",".join((*IN_GRAPHS, *kinds)),
-        "xla_gpu_graph_min_graph_size": 1,
-    }
-    return {
-        "loop_options": tuple((options | ({"xla_gpu_command_buffer_scheduling_mode": mode} if mode else {})).items())
-    }
-
-
 CANDIDATES = {
     "summed": Candidate(),
     "mapped": Candidate({"convolutions": "mapped"}),
     "patches": Candidate({"convolutions": "patches"}),
     "narrow patches": Candidate({"narrow_convolutions": "patches"}),
-    "narrow padded": Candidate({"narrow_convolutions": "padded"}),
-    "wide patches": Candidate({"wide_convolutions": "patches"}),
+    **{
+        f"narrow patches, wide from {pixels} pixels": Candidate(
+            {"narrow_convolutions": "patches", "wide_pixels": pixels}
+        )
+        for pixels in WIDE_PIXELS
+    },
     "workers in turn": Candidate(problem={"strategy": "map"}),
-    "workers unrolled": Candidate(_graphs("CONVOLUTION", mode="CONCURRENT"), {"strategy": "unrolled", "chunk": 4}),
-    "pooling by comparing": Candidate({"pools_by_comparing": True}),
-    "graphs with convolutions": Candidate(_graphs("CONVOLUTION")),
-    "graphs with loops": Candidate(_graphs("CONVOLUTION", "WHILE")),
-    "concurrent graphs": Candidate(_graphs("CONVOLUTION", mode="CONCURRENT")),
-    "concurrent regions": Candidate(_graphs("CONVOLUTION", mode="CONCURRENT_REGIONS")),
-    "8 steps for each test": Candidate(_graphs("CONVOLUTION") | {"steps_per_test": 8}),
-    "top-k by sorting": Candidate({"longest_sorted": 2**31}),
     "stacked leaves": Candidate({"stacks_leaves": True}),
-    "stacked leaves, top-k by sorting": Candidate({"stacks_leaves": True, "longest_sorted": 2**31}),
     "seeds in turn": Candidate(options={"seed_strategy": "loop"}),
     "cuDNN's attention": Candidate({"attention": "cudnn"}),
     "cuDNN's attention, targets by comparing": Candidate({"attention": "cudnn", "picks_by_comparing": True}),
     "cuDNN's attention, targets by comparing, matrices": Candidate(
         {"attention": "cudnn", "picks_by_comparing": True, "multiplies_matrices": True}
     ),
-    "patches, pooling by comparing": Candidate({"convolutions": "patches", "pools_by_comparing": True}),
 }
 
-_FORMS = ("summed", "mapped", "patches", "narrow padded", "workers in turn")
-_LAUNCHES = ("graphs with convolutions", "graphs with loops", "concurrent graphs", "8 steps for each test")
+_FORMS = ("summed", "mapped", "patches", "workers in turn")
+_WIDE = tuple(name for name in CANDIDATES if "wide" in name)
 RACES: Mapping[Row, tuple[str, ...]] = {
-    RESNET: (*_FORMS, "narrow patches", "workers unrolled", *_LAUNCHES, "concurrent regions"),
+    RESNET: (*_FORMS, "narrow patches"),
     GPT: (
         "summed",
         "cuDNN's attention",
         "cuDNN's attention, targets by comparing",
         "cuDNN's attention, targets by comparing, matrices",
     ),
-    VGG: (*_FORMS, "narrow patches", "wide patches", "pooling by comparing"),
-    RESNET._replace(method="top 1 %"): (
-        "summed",
-        "top-k by sorting",
-        "stacked leaves",
-        "stacked leaves, top-k by sorting",
-    ),
+    VGG: (*_FORMS, "narrow patches", *_WIDE),
+    RESNET._replace(method="top 1 %"): ("summed", "stacked leaves"),
     RESNET._replace(method="server", seeds=8): ("summed", "seeds in turn"),
-    LENET: (*_FORMS, "pooling by comparing", *_LAUNCHES),
-    Row("LeNet", "FedAvg", 100, 50, 16): ("summed", "patches", "narrow padded", "patches, pooling by comparing"),
+    LENET: _FORMS,
+    Row("LeNet", "FedAvg", 100, 50, 16): ("summed", "patches"),
 }
 """{row: its candidates}."""
 

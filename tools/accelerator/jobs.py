@@ -13,6 +13,8 @@ DEVICE = Job("device", 40, ".device:about")
 DEFAULTS = candidates.Candidate()
 ON_CPU = {"JAX_PLATFORMS": "cpu"}
 DETERMINISTIC = "--xla_gpu_deterministic_ops=true"
+ONE_REGION = {"XLA_PYTHON_CLIENT_PREALLOCATE": "true", "XLA_PYTHON_CLIENT_MEM_FRACTION": "0.05"}
+"""An allocator that grows gives an array a whole new region, such as 256 MiB for 160 MB, and counts all of it."""
 SECONDS = {"ResNet-20": 60, "VGG-11": 45, "LeNet": 30, "GPT-2": 70, "WRN-16-4": 50, "CNN": 30}
 """{model: planned seconds of a job that times it}."""
 RIVALS = {"in turn, eager": (False, False), "in turn, compiled": (False, True), "vmap, compiled": (True, True)}
@@ -44,7 +46,7 @@ def _right(size: str, has_torch: bool) -> Iterator[Job]:
     }.items():
         yield Job(f"right: --prove, {name}", 80, ".features:proofs", cases)
     yield Job("right: as_optax", 20, ".features:own_loop")
-    yield Job("right: memory", 30, ".memory:states", (size,))
+    yield Job("right: memory", 30, ".memory:states", (size,), ONE_REGION, gigabytes=8)
     yield Job("right: a worker on several devices", 60, ".meshes:two_axes", (size,))
     if has_torch:
         yield Job("right: the recorder", 40, ".commands:recorded_job")
@@ -75,6 +77,7 @@ def _rows(size: str) -> Iterator[Job]:
         yield _timing(f"row: {row.name}", row, size)
     for row in UNRACED:
         yield _timing(f"plain: {row.name}", row, size, candidates.Candidate(options={"engine": False}))
+        yield _timing(f"without patches: {row.name}", row, size, candidates.Candidate(candidates.START._asdict()))
     yield Job(f"proved: {rows.RESNET.name}", 100, ".speed:with_checks", (rows.RESNET.at(size),))
     for row in (rows.RESNET, rows.LENET, rows.GPT):
         yield _timing(f"deterministic: {row.name}", row, size)._replace(environment={"XLA_FLAGS": DETERMINISTIC})

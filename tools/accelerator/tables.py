@@ -80,6 +80,7 @@ def _race(values: Values) -> Iterator[tuple[str, ...]]:
 
 def _costs(values: Values) -> Iterator[tuple[str, ...]]:
     labels = {"proved": "with `--prove`", "deterministic": "bit for bit", "plain": "without the engine"}
+    labels["without patches"] = "without patches"
     for (job, case), value in values.items():
         kind, _, row = job.partition(": ")
         if kind in labels and case == STEP:

@@ -2,7 +2,9 @@
 
 from collections.abc import Mapping
 from typing import Any
+from unittest import mock
 
+import flax.linen as nn
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -31,6 +33,8 @@ STRATEGY = {"small": "map", "full": "auto"}
 VARIANT_STEPS = 50
 MODEL_STEPS = 4
 MODEL_BATCH = 8
+SMOOTHED = "resnet"
+"""The model that gets SiLU for ReLU. It has so many kinks that rounding its start differently moves it by up to 5e-3."""
 
 
 def follow(case: str, size: str) -> Trajectory:
@@ -49,7 +53,10 @@ def follow(case: str, size: str) -> Trajectory:
     model, _, precision = case.partition(", ")
     problem = _build_model(model, size, is_bfloat16=precision == BFLOAT16)
     algorithm = local_sgd.build(problem.oracle, num_workers=problem.num_workers, step_size=0.05)
-    with jax.default_matmul_precision("highest" if precision == EXACT else "default"):
+    with (
+        jax.default_matmul_precision("highest" if precision == EXACT else "default"),
+        mock.patch.object(nn, "relu", nn.silu if model == SMOOTHED else nn.relu),
+    ):
         return _record_steps(algorithm, problem, MODEL_STEPS, size)
 
 
