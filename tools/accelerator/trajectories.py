@@ -34,7 +34,7 @@ VARIANT_STEPS = 50
 MODEL_STEPS = 4
 MODEL_BATCH = 8
 SMOOTHED = "resnet"
-"""The model that gets SiLU for ReLU. It has so many kinks that rounding its start differently moves it by up to 5e-3."""
+"""The model that gets SiLU for ReLU. With its many kinks, rounding its start moves it by up to 5e-3 on one CPU."""
 
 
 def follow(case: str, size: str) -> Trajectory:
