@@ -376,7 +376,21 @@ FLAGS = [
     # those of several processes would connect to them; the planner has its own limits
     if re.search(r"\bint\b", str(field.type)) and command != "plan"
     if not (issubclass(flags, Distributed) and field.name in ("num_processes", "process"))
+    if field.name != "mean_of_last"  # its limit is the number of a finished run's measurements
 ]
+WITH_EPOCHS = ["--algorithm", "local_sgd", "--problem", "mlp", "--data", "digits", "--measure", "test_accuracy"]
+NEEDED = {
+    ("train", "--num-rounds"): ["--algorithm", "local_sgd", "--problem", "quadratic"],
+    ("train", "--measure-last-epochs"): WITH_EPOCHS,
+    ("sweep", "--measure-last-epochs"): [
+        *WITH_EPOCHS,
+        "--algorithm",
+        "local_sgd,gossip_sgd",
+        "--over",
+        "step_size=0.1",
+    ],
+}
+"""The rest of the command, for flags that only some commands can have."""
 
 
 @pytest.mark.parametrize(("command", "flag"), FLAGS)
@@ -385,7 +399,8 @@ def test_sizes_of_commands(command, flag, place, capsys, tmp_path):  # noqa: F81
         more = ["--run-dir", tmp_path / str(value)] * (command in ("train", "sweep"))
         more += ["--num-devices", 1] * (flag != "--num-devices" and command == "bench")  # JAX has started already
         with contextlib.suppress(Begun):
-            status = exit_status(*command.split(), *COMMANDS[command][1], *more, flag, value)
+            given = NEEDED.get((command, flag), COMMANDS[command][1])
+            status = exit_status(*command.split(), *given, *more, flag, value)
             line = capsys.readouterr().err.strip()
             assert status == 2, line
             assert_named(line.replace("_", "-"), flag.removeprefix("--").removeprefix("num-"), value)

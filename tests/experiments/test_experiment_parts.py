@@ -397,7 +397,7 @@ def test_an_experiment_writes_all_from_its_results(tmp_path):
     assert [claim.holds for claim in answer.claims] == [True]
     assert answer.table.startswith("| method | n | loss |\n")
     assert "| local | 1 | 2 [" in answer.table
-    names = {"answer.json", "config.json", "figure.pdf", "figure.png", "pieces", "points.csv", "table.md"}
+    names = {"answer.json", "config.json", "figure.pdf", "figure.png", "figure.txt", "pieces", "points.csv", "table.md"}
     assert {path.name for path in tmp_path.iterdir()} == {*names, "lock"}
 
 

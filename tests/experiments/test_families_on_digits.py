@@ -75,7 +75,7 @@ def test_the_record_has_what_is_needed_to_repeat_it(tmp_path):
 def test_the_figure_of_a_folder_has_the_curves_and_constants_of_its_run(tmp_path, monkeypatch):
     rows = [row(label="a, b", losses=np.arange(8.0).reshape(2, 4)), row(bounds=None, num_active=4, step_size=0.05)]
     families_on_digits.save_metrics(rows, tmp_path / "metrics.csv")
-    monkeypatch.setattr(families_on_digits, "draw", lambda rows, _: rows)
+    monkeypatch.setattr(families_on_digits, "draw", lambda rows: rows)
     read = families_on_digits.draw_folder(families_on_digits.Config(num_seeds=2, step_size=0.1), tmp_path)
     for name in ("label", "num_active", "steps", "losses", "bits", "constant", "bound"):
         np.testing.assert_equal(*([getattr(each, name) for each in own] for own in (read, rows)))

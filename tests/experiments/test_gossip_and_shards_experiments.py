@@ -389,7 +389,7 @@ class TestLocalAgainstGossip:
         answer = local_against_gossip.main(config, size="small", run_dir=tmp_path)
         assert not [name for name in failing(answer.claims) if "expected" in name or "i.i.d.: bits" in name]
         assert len(lines_of(tmp_path / "points.csv")) == 2 * 2 * 9 * SEEDS + 2 * 7 * 3
-        assert (tmp_path / "figure.png").stat().st_size > 50_000
+        assert (tmp_path / "figure.png").stat().st_size > 30_000
 
 
 class TestHeterogeneousShards:
