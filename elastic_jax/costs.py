@@ -23,10 +23,10 @@ from elastic_jax._engine.jaxpr_cost import (
     clear as clear,
 )
 
-UTILISATION = 0.3
-"""Assumed fraction of the peak rate that matrix products reach."""
-LAUNCH_OVERHEAD = 5e-6
-"""Assumed minimum duration of an operation, in seconds."""
+UTILISATION = 0.7
+"""Fraction of the peak rate that matrix products reach, apart from their memory traffic."""
+LAUNCH_OVERHEAD = 1.2e-6
+"""Seconds that each operation adds. Both figures are fitted to twelve steps on an H200."""
 
 
 class Accelerator(NamedTuple):

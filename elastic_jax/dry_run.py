@@ -22,8 +22,10 @@ A program's `memory` is per device. A run with a mesh has the details in `on_mes
 `--prove` do. Only runs are compiled. The memory of any other program on a mesh is its
 traced estimate, divided by the number of devices per worker.
 
-The hours assume matrix products at 30 % of the peak rate, at least 5 µs per operation,
-work that the devices share evenly, and no time for traffic. Work in float64 is counted
+The hours add up matrix products at 70 % of the peak rate, memory traffic at the published
+bandwidth, and 1.2 µs per operation; these figures are fitted to an H200. They assume work
+that the devices share evenly, and no time for compiling or for traffic between devices.
+Without a GPU, attention is counted without cuDNN's kernel. Work in float64 is counted
 at the accelerator's rates, too. If a simulated time ends a run, its largest possible
 number of steps is counted. Missing data sets are replaced by random data of their size.
 A dry run of `sweep` covers the given grid, without `--widen`.
@@ -484,7 +486,7 @@ def _show_costs(
 ) -> None:
     caption = (
         f"Expected at {costs.UTILISATION:.0%} of the published rate of products, the published bandwidth, and at least "
-        f"{1e6 * costs.LAUNCH_OVERHEAD:.0f} µs for each operation; nothing was run."
+        f"{1e6 * costs.LAUNCH_OVERHEAD:g} µs for each operation; nothing was run."
     )
     if is_spread:
         caption += " Memory is that of one device. Hours assume evenly shared work, and no time for traffic."
