@@ -21,6 +21,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
 
+import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
@@ -30,7 +31,7 @@ from matplotlib.figure import Figure
 from elastic_jax import bands, clocks, figures, metrics
 from elastic_jax._reports.console import report
 from elastic_jax.algorithms import fedbuff_sgd, outer_optimizer_sgd
-from elastic_jax.base import Algorithm, Oracle, Problem, PyTree
+from elastic_jax.base import Algorithm, Oracle, Problem
 from elastic_jax.problems import mlp
 from experiments.parts import clusters, jobs, panels, record, runs, tables
 from experiments.parts.experiment import Result, Results, experiment, question_of
@@ -131,11 +132,8 @@ def problem(config: Config) -> Problem:
         num_examples=config.num_examples, num_test=config.num_test, dim=config.dim, seed=config.seed
     )
     built = mlp.build(num_workers=1, dataset=dataset, batch_size=config.batch_size, widths=(config.width,))
-
-    def oracle(keys: Array, views: PyTree, data: PyTree, workers: Array) -> tuple[Array, PyTree]:
-        return built.oracle(keys, views, data, jnp.zeros_like(workers))
-
-    return built._replace(oracle=oracle, num_workers=len(SECONDS))
+    copies = jax.tree.map(lambda leaf: jnp.repeat(leaf, len(SECONDS), axis=0), built.data)
+    return built._replace(data=copies, num_workers=len(SECONDS))
 
 
 def algorithm(config: Config, oracle: Oracle, setting: Setting) -> tuple[Algorithm, int]:

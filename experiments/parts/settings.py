@@ -230,6 +230,8 @@ def _replace_nested_field(config: Any, name: str, value: Any) -> Any:
 
 
 def _parse_and_validate(name: str, text: str, field: Field) -> Any:
+    if text == "" == getattr(field.owner, name.rpartition(".")[2], None):  # a text whose default is empty
+        return text
     try:
         value = assignments.read(text, field.kind)
     except ValueError:
