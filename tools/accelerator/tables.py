@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 
 from elastic_jax.benchmarks import rows
 from experiments.parts.tables import as_markdown
-from tools.accelerator import jobs
+from tools.accelerator import candidates, jobs
 from tools.accelerator.speed import COMPILING, STEP
 
 Values = Mapping[tuple[str, str], float]
@@ -23,7 +23,8 @@ def fill(page: str, lines: Sequence[Mapping[str, str]]) -> str:
 
     def replace(match: re.Match[str]) -> str:
         headings, make = TABLES[match[2]]
-        made = [as_markdown((f"on one {device}", *headings), list(make(values))) for device, values in devices.items()]
+        bodies = {device: list(make(values)) for device, values in devices.items()}
+        made = [as_markdown((f"on one {device}", *headings), body) for device, body in bodies.items() if body]
         return match[1] + "".join(f"{table.strip()}\n\n" for table in made) + match[3]
 
     return MARKED.sub(replace, page)
@@ -69,13 +70,11 @@ def _simulators(values: Values) -> Iterator[tuple[str, ...]]:
 
 
 def _race(values: Values) -> Iterator[tuple[str, ...]]:
-    races: dict[str, dict[str, float]] = {}
-    for (job, case), value in values.items():
-        if job.startswith("race: ") and case == STEP:
-            _, row, candidate = job.split(": ")
-            races.setdefault(row, {})[candidate] = value
-    for row, times in races.items():
-        yield row, "; ".join(f"{name} {_number(times[name])}" for name in sorted(times, key=times.__getitem__))
+    for row, names in candidates.RACES.items():
+        times = {name: time for name in names if (time := values.get((f"race: {row.name}: {name}", STEP)))}
+        if times:
+            best = min(times, key=times.__getitem__)
+            yield row.name, best, _number(times[best]), _ratio(times[best], _floor_ms(values, row))
 
 
 def _costs(values: Values) -> Iterator[tuple[str, ...]]:
@@ -92,7 +91,7 @@ def _costs(values: Values) -> Iterator[tuple[str, ...]]:
 TABLES: Mapping[str, tuple[tuple[str, ...], Callable[[Values], Iterator[tuple[str, ...]]]]] = {
     "rows": (("a step (ms)", "÷ floor", *(f"÷ PyTorch {form}" for form in jobs.RIVALS), "compiling (s)"), _rows),
     "simulators": (("a step (ms)", *(f"in {simulator}" for simulator in jobs.SIMULATORS)), _simulators),
-    "race": (("a step of each candidate (ms)",), _race),
+    "race": (("fastest form", "a step (ms)", "÷ floor"), _race),
     "costs": (("a step (ms)", "÷ default"), _costs),
 }
 """{name in the marks: its further headings, and its lines}."""
