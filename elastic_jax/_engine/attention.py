@@ -10,7 +10,7 @@ import jax
 import jax.numpy as jnp
 from jax import Array
 
-from elastic_jax._engine import choices
+from elastic_jax._engine import choices, xla
 
 in_gradient: Any = jax.make_user_context(False)
 """Within `in_gradient(True)`, the gradient of a worker on one device is being traced."""
@@ -37,4 +37,5 @@ def _has_kernel(queries: Array) -> bool:
         and size <= MAX_HEAD_SIZE
         and jax.version.__version_info__ >= FIRST_JAX
         and capability.partition(".")[0] in ("8", "9", "10", "12")
+        and not xla.is_deterministic()  # with both, GPT-2 crashed on an H200 (JAX 0.11.2)
     )

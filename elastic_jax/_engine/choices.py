@@ -1,7 +1,7 @@
 """The engine's choices for each platform, in one table.
 
 All choices give the same results, up to rounding. `make accelerator` races the
-alternatives. The GPU's row has the winners on an H200, see docs/benchmarks.md.
+alternatives. The GPU's row has the winners on an H200, see docs/measurements.
 """
 
 from contextlib import AbstractContextManager, nullcontext

@@ -124,16 +124,28 @@ def keeps_order(options: tuple[tuple[str, Any], ...]) -> bool:
         return bool(steps(start, 4)[1] == 1 + 2 + 3 + 4)
 
 
+def _users_flags() -> list[tuple[str, str]]:
+    """Return the names and values in XLA_FLAGS."""
+    text = os.environ.get("XLA_FLAGS", "").strip()
+    if text and not text.startswith("-") and os.path.isfile(text):  # XLA reads the flags from this file
+        text = Path(text).read_text(encoding="utf-8")
+    return [flag.lstrip("-").partition("=")[::2] for flag in shlex.split(text)]
+
+
+def is_deterministic() -> bool:
+    """Return whether XLA_FLAGS asks a GPU for the same bits in every run."""
+    flags = dict(_users_flags())
+    names = "xla_gpu_deterministic_ops", "xla_gpu_exclude_nondeterministic_ops"
+    return any(flags.get(name, "false").lower() not in ("false", "0") for name in names)
+
+
 def with_users_flags(options: Mapping[str, Any]) -> dict[str, Any]:
     """Adjust the options so that they override nothing in XLA_FLAGS.
 
     The lists of disabled passes are joined. Any other option that the user has set is
     left out.
     """
-    text = os.environ.get("XLA_FLAGS", "").strip()
-    if text and not text.startswith("-") and os.path.isfile(text):  # XLA reads the flags from this file
-        text = Path(text).read_text(encoding="utf-8")
-    flags = [flag.lstrip("-").partition("=")[::2] for flag in shlex.split(text)]
+    flags = _users_flags()
     names = {name for name, _ in flags}
     merged = {name: value for name, value in options.items() if name not in names and name != DISABLED}
     if DISABLED in options and "xla_enable_hlo_passes_only" not in names:  # XLA refuses to have both

@@ -27,13 +27,14 @@ def test_a_job_compiles_and_fits_its_share_of_the_memory(name):
     print(f"\n{name}: {gpu_counts.as_text(counts)}")
     assert counts["kernels"] >= 20
     # cuDNN's attention needs the card itself, so these programs are compiled with XLA's, which writes its scores
-    assert counts["memory"] <= 1e9 * JOBS[name].gigabytes or "cuDNN's attention" in name
+    has_fused_attention = "GPT-2" in name and not name.endswith("summed")
+    assert counts["memory"] <= 1e9 * JOBS[name].gigabytes or has_fused_attention
 
 
 @pytest.mark.parametrize("row", [rows.RESNET, rows.RESNET._replace(method="server", seeds=8)], ids=lambda row: row.name)
 def test_the_filters_of_a_resnet_get_cudnns_routine(row):
     def routines(**chosen):
-        text = gpu_counts.of_row(row, {"narrow_convolutions": None, **chosen}, {}, {})[1]
+        text = gpu_counts.of_row(row, {"narrow_convolutions": None, "wide_pixels": 0, **chosen}, {}, {})[1]
         return collections.Counter(re.findall(r'custom_call_target="__cudnn.conv(\w+)"', text))
 
     assert routines()["BackwardFilter"] == 19

@@ -1,5 +1,7 @@
 """The forms that a GPU gives to the workers' layers compute what JAX computes."""
 
+from types import SimpleNamespace
+
 import flax.linen as nn
 import jax
 import jax.numpy as jnp
@@ -10,7 +12,7 @@ from trees import assert_close
 
 from elastic_jax import _engine, oracles
 from elastic_jax._core import platforms
-from elastic_jax._engine import choices, jaxprs, stacked_layers
+from elastic_jax._engine import attention, choices, jaxprs, stacked_layers
 from elastic_jax.problems import transformer
 
 FORMS = pytest.mark.parametrize("form", stacked_layers.FORMS)
@@ -145,3 +147,15 @@ def test_a_gradient_can_be_differentiated_again(strategy):
         found = jax.jit(jax.grad(norm))(views)
     with _engine.switched(False):
         assert_close(found, jax.jit(jax.grad(norm))(views), rtol=1e-9)
+
+
+@pytest.mark.parametrize(
+    ("flags", "is_fused"),
+    [("", True), ("--xla_gpu_deterministic_ops=false", True), ("--xla_gpu_deterministic_ops=true", False)],
+)
+def test_deterministic_runs_do_without_cudnns_attention(flags, is_fused, monkeypatch):
+    queries = jnp.zeros((1, 2, 1, 8), jnp.bfloat16)
+    monkeypatch.setenv("XLA_FLAGS", flags)
+    monkeypatch.setattr(attention, "FIRST_JAX", (0,))
+    monkeypatch.setattr(jax, "local_devices", lambda: [SimpleNamespace(compute_capability="9.0")])
+    assert attention._has_kernel(queries) == is_fused

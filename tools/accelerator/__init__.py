@@ -39,7 +39,8 @@ estimates          seconds of a step of `families_on_digits`, size `paper`, comp
 papers             exit status of `reproduce` at size `paper`, and its minutes                              0
 
 The relative distance is ‖x_T − y_T‖ / ‖y_T − y_0‖, where y is the reference. For comparison, compiling the same program
-in two ways on a CPU gives distances of up to 3·10⁻⁷ for the variants and 2·10⁻⁶ for the models.
+in two ways on a CPU gives distances of up to 3·10⁻⁷ for the variants and 2·10⁻⁶ for the models. ResNet-20 is compared
+with SiLU for ReLU, whose kinks amplify rounding.
 
 The exit status is 0 if every job that was due has run and is within its limits, else 1. A job that crashes or hangs
 keeps what it has found, and the others continue. The archive has the end of each job's output, which for a timed row is

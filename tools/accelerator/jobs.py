@@ -80,7 +80,8 @@ def _rows(size: str) -> Iterator[Job]:
         yield _timing(f"without patches: {row.name}", row, size, candidates.Candidate(candidates.START._asdict()))
     yield Job(f"proved: {rows.RESNET.name}", 100, ".speed:with_checks", (rows.RESNET.at(size),))
     for row in (rows.RESNET, rows.LENET, rows.GPT):
-        yield _timing(f"deterministic: {row.name}", row, size)._replace(environment={"XLA_FLAGS": DETERMINISTIC})
+        job = _timing(f"deterministic: {row.name}", row, size, candidates.Candidate({"attention": "xla"}))
+        yield job._replace(environment={"XLA_FLAGS": DETERMINISTIC})
     yield Job("floor: copy", 30, ".speed:of_copy", (size,))
     for row in dict.fromkeys(row.as_one_model() for row in rows.ROWS):
         yield _timing(f"floor: {row.name}", row, size)

@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 
 from elastic_jax.benchmarks import rows
 from experiments.parts.tables import as_markdown
-from tools.accelerator import candidates, jobs
+from tools.accelerator import jobs
 from tools.accelerator.speed import COMPILING, STEP
 
 Values = Mapping[tuple[str, str], float]
@@ -35,7 +35,9 @@ def _number(value: float | None) -> str:
 
 
 def _ratio(first: float | None, second: float | None) -> str:
-    return MISSING if first is None or second is None else f"{first / second:,.{1 if first > 10 * second else 2}f}"
+    if first is None or second is None:
+        return MISSING
+    return f"{first / second:,.{1 if first > 10 * second else 3 if 10 * first < second else 2}f}"
 
 
 def _floor_ms(values: Values, row: rows.Row) -> float | None:
@@ -69,29 +71,17 @@ def _simulators(values: Values) -> Iterator[tuple[str, ...]]:
             yield row.name, *(_number(other) for other in (values.get((f"row: {row.name}", STEP)), *others))
 
 
-def _race(values: Values) -> Iterator[tuple[str, ...]]:
-    for row, names in candidates.RACES.items():
-        times = {name: time for name in names if (time := values.get((f"race: {row.name}: {name}", STEP)))}
-        if times:
-            best = min(times, key=times.__getitem__)
-            yield row.name, best, _number(times[best]), _ratio(times[best], _floor_ms(values, row))
-
-
 def _costs(values: Values) -> Iterator[tuple[str, ...]]:
     labels = {"proved": "with `--prove`", "deterministic": "bit for bit", "plain": "without the engine"}
-    labels["without patches"] = "without patches"
     for (job, case), value in values.items():
         kind, _, row = job.partition(": ")
         if kind in labels and case == STEP:
             yield f"{row}, {labels[kind]}", _number(value), _ratio(value, values.get((f"row: {row}", STEP)))
-        elif kind == "part" and case == STEP:
-            yield row, _number(value), MISSING
 
 
 TABLES: Mapping[str, tuple[tuple[str, ...], Callable[[Values], Iterator[tuple[str, ...]]]]] = {
     "rows": (("a step (ms)", "÷ floor", *(f"÷ PyTorch {form}" for form in jobs.RIVALS), "compiling (s)"), _rows),
     "simulators": (("a step (ms)", *(f"in {simulator}" for simulator in jobs.SIMULATORS)), _simulators),
-    "race": (("fastest form", "a step (ms)", "÷ floor"), _race),
     "costs": (("a step (ms)", "÷ default"), _costs),
 }
 """{name in the marks: its further headings, and its lines}."""
