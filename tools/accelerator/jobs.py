@@ -17,6 +17,8 @@ ONE_REGION = {"XLA_PYTHON_CLIENT_PREALLOCATE": "true", "XLA_PYTHON_CLIENT_MEM_FR
 """An allocator that grows gives an array a whole new region, such as 256 MiB for 160 MB, and counts all of it."""
 SECONDS = {"ResNet-20": 60, "VGG-11": 45, "LeNet": 30, "GPT-2": 70, "WRN-16-4": 50, "CNN": 30}
 """{model: planned seconds of a job that times it}."""
+WITH_SCORES = 72
+"""Gigabytes of GPT-2 if its attention writes the scores."""
 RIVALS = {"in turn, eager": (False, False), "in turn, compiled": (False, True), "vmap, compiled": (True, True)}
 """{form of PyTorch: whether it is mapped, and whether it is compiled}."""
 SIMULATORS = {"FedJAX": ("fedjax", {}), "pfl-research": ("pfl", ON_CPU)}
@@ -54,7 +56,7 @@ def _right(size: str, has_torch: bool) -> Iterator[Job]:
 
 def _timing(name: str, row: Row, size: str, candidate: candidates.Candidate = DEFAULTS) -> Job:
     has_scores = row.model == "GPT-2" and candidate.chosen.get("attention", choices.TABLE["gpu"].attention) == "xla"
-    gigabytes = 72 if has_scores else _gigabytes(row)
+    gigabytes = WITH_SCORES if has_scores else _gigabytes(row)
     return Job(name, SECONDS[row.model], ".speed:of_row", (row.at(size), *candidate), gigabytes=gigabytes)
 
 
@@ -80,8 +82,9 @@ def _rows(size: str) -> Iterator[Job]:
         yield _timing(f"without patches: {row.name}", row, size, candidates.Candidate(candidates.START._asdict()))
     yield Job(f"proved: {rows.RESNET.name}", 100, ".speed:with_checks", (rows.RESNET.at(size),))
     for row in (rows.RESNET, rows.LENET, rows.GPT):
-        job = _timing(f"deterministic: {row.name}", row, size, candidates.Candidate({"attention": "xla"}))
-        yield job._replace(environment={"XLA_FLAGS": DETERMINISTIC})
+        job = _timing(f"deterministic: {row.name}", row, size)
+        gigabytes = WITH_SCORES if row == rows.GPT else job.gigabytes  # the flag turns off cuDNN's attention
+        yield job._replace(environment={"XLA_FLAGS": DETERMINISTIC}, gigabytes=gigabytes)
     yield Job("floor: copy", 30, ".speed:of_copy", (size,))
     for row in dict.fromkeys(row.as_one_model() for row in rows.ROWS):
         yield _timing(f"floor: {row.name}", row, size)
