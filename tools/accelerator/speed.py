@@ -101,10 +101,12 @@ def _print_kernels(profile: Any) -> None:
 
 
 def with_checks(row: rows.Row) -> Iterator[Finding]:
-    """Time a row with the checks of `--prove`."""
+    """Time a row with the checks of `--prove`, and print its profile."""
     from proofs_check import live
 
-    yield from timed(row.size, lambda pace: pace.of(rows.training(row, live.check_run)))
+    train = rows.training(row, live.check_run)
+    yield from timed(row.size, lambda pace: pace.of(train))
+    _profile(train)
 
 
 def of_evaluation(row: rows.Row, chosen: Mapping[str, Any]) -> Iterator[Finding]:
