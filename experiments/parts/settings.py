@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
-from elastic_jax._io import assignments
+from elastic_jax._io import assignments, texts
 from elastic_jax._reports import field_docs
 
 Config = TypeVar("Config")
@@ -129,7 +129,9 @@ def changed(config: Config, given: Sequence[str]) -> Config:
     for text in given:
         short_name, value = assignments.split(text)
         if value is None:
-            raise ValueError(f"--set {text} has no value; write NAME=VALUE, e.g. --set {next(iter(fields))}=...")
+            raise ValueError(
+                f"--set {texts.as_one_line(text)} has no value; write NAME=VALUE, e.g. --set {next(iter(fields))}=..."
+            )
         name = _resolve_field_name(short_name, fields)
         if name in seen:
             raise ValueError(f"--set has {name} twice; give it once, and write a list as {name}=1,2")
@@ -219,7 +221,8 @@ def _resolve_field_name(short: str, fields: Mapping[str, Field]) -> str:
         raise ValueError(f"--set {short} may mean {' or '.join(matching)}; write the whole name")
     full_names = {name.rpartition(".")[2]: name for name in reversed(list(fields))}
     hint = "".join(f" did you mean {full_names[match]}?" for match in difflib.get_close_matches(short, full_names, n=1))
-    raise ValueError(f"--set {short} is not a field of this experiment;{hint} Its fields are {', '.join(fields)}")
+    shown = texts.as_one_line(short)
+    raise ValueError(f"--set {shown} is not a field of this experiment;{hint} Its fields are {', '.join(fields)}")
 
 
 def _replace_nested_field(config: Any, name: str, value: Any) -> Any:

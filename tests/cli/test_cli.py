@@ -7,6 +7,7 @@ import re
 import tomllib
 import typing
 import warnings
+from collections.abc import Sequence
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -351,7 +352,6 @@ PARTS_AS_TEXT = {
     "leaf_stages": "{'embedding': 0, '': 1}",
     "link": "link(0.001, bandwidth=1e9)",
     "members": "random(100, mean_absent=20)",
-    "local_steps": "[1, 2, 1, 2]",
     "mixing": "sampled(4, 2)",
     "optimizer": "adam(0.1)",
     "outer_optimizer": "sgd(1.0)",
@@ -374,9 +374,11 @@ def test_every_part_of_every_variant_can_be_written_as_text(variant):
     build = algorithms.variant(variant).build
     plain = {int, float, bool, str, type(None), *typing.get_args(base.StepSize), base.Oracle}
     for name in inspect.signature(build).parameters:
-        if set(hints.of_argument(build, name)) <= plain:
+        kinds = set(hints.of_argument(build, name)) - plain
+        if not kinds:
             continue
-        made = by_name.assignments([f"{name}={PARTS_AS_TEXT[name]}"], flag="--set")
+        text = "[1, 2, 1, 2]" if kinds == {Sequence[int]} else PARTS_AS_TEXT[name]
+        made = by_name.assignments([f"{name}={text}"], flag="--set")
         assert build_of(algorithms.variant(variant))(print, num_workers=4, **made).num_workers == 4
 
 
