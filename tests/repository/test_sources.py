@@ -30,9 +30,10 @@ def known() -> dict[str, str]:
     """Return {end of a citation: mark} from the tables of the page."""
     sections = re.findall(r"^## (Read|Second hand|Recalled)\n(.*?)(?=^## )", PAGE.read_text("utf-8"), re.M | re.S)
     return {
-        cell.rpartition(", ")[2]: heading.lower()
+        source.rpartition(", ")[2]: heading.lower()
         for heading, rows in sections
         for cell in re.findall(r"^\| (?!source )(.*?) \|", rows, re.MULTILINE)
+        for source in cell.split("; ")
     }
 
 
