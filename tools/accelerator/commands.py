@@ -78,13 +78,17 @@ def count_different(*run_dirs: Path) -> int:
     return sum(int(np.sum(np.asarray(a).view(np.uint32) != np.asarray(b).view(np.uint32))) for a, b in pairs)
 
 
-def reproduce(name: str, size: str, seconds: float, flags: str = "") -> Iterator[Finding]:
-    """Run an experiment alone on the machine, for at most `seconds`, and keep its results."""
+def reproduce(name: str, size: str, seconds: float, flags: str = "", num_jobs: int = 1) -> Iterator[Finding]:
+    """Run an experiment alone on the machine, for at most `seconds`, and keep its results.
+
+    `num_jobs` processes share its folder and the device, so that they compile side by side.
+    """
     words = f"reproduce {name} --size {size} {flags}".strip()
-    with tempfile.TemporaryDirectory() as folder:
+    with tempfile.TemporaryDirectory() as folder, ThreadPoolExecutor(num_jobs) as threads:
         with job.alone(seconds):
             start = time.perf_counter()
-            status = elastic_jax(f"{words} --run-dir run", Path(folder)).returncode
+            futures = [threads.submit(elastic_jax, f"{words} --run-dir run", Path(folder)) for _ in range(num_jobs)]
+            status = max(abs(future.result().returncode) for future in futures)
             minutes = (time.perf_counter() - start) / 60
         files = [path for file in KEPT if (path := Path(folder, "run", file)).exists()]
         if own := job.folder():
@@ -92,7 +96,7 @@ def reproduce(name: str, size: str, seconds: float, flags: str = "") -> Iterator
             for path in files:
                 shutil.copy(path, own / job.KEPT)
     yield Finding(f"elastic-jax {words}", status, "as exit status", 0, is_error=not files)
-    yield Finding("from start to exit", minutes, "minutes")
+    yield Finding("from start to exit", minutes, "minutes", note=f"{num_jobs} jobs" if num_jobs > 1 else "")
 
 
 def recorded_job() -> Iterator[Finding]:

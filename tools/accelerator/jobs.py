@@ -126,5 +126,5 @@ def _papers(size: str) -> Iterator[Job]:
     if size == "full":
         for folder in sorted(pack.FOLDER.glob("data/*")):
             for split in ("dirichlet", "iid", "1_class", "2_classes", "3_classes"):
-                arguments = "niid_bench", "small", 480, f"--set datasets={folder.name} splits={split}"
-                yield Job(f"paper: niid_bench, {folder.name}, {split}", 240, ".commands:reproduce", arguments)
+                arguments = "niid_bench", "small", 480, f"--set datasets={folder.name} splits={split}", 4
+                yield Job(f"paper: niid_bench, {folder.name}, {split}", 130, ".commands:reproduce", arguments)
