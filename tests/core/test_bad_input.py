@@ -180,9 +180,17 @@ FUNCTIONS = [
             metrics.grad_norm_sq,
             metrics.evaluate,
             metrics.test_accuracy,
+            metrics.worker_accuracy,
+            metrics.client_accuracy,
             metrics.curvature,
         )
     ),
+    *(
+        (make, {"problem": QUADRATIC, "every": 1}, "summary", NOT_A_NAME)
+        for make in (metrics.worker_accuracy, metrics.client_accuracy)
+    ),
+    (metrics.starting_at, {"measured": metrics.loss(1)}, "step", not_an_integer(0) | st.none()),
+    (metrics.starting_at, {"step": 0}, "measured", NOT_A_PART | st.none()),
     (metrics.curvature, {"problem": QUADRATIC, "every": 1}, "num_iterations", NOT_A_COUNT | st.none()),
     (metrics.critical_batch_size, {"every": 1}, "batch_size", NOT_A_COUNT | st.none()),
     (metrics.coprime_interval, {}, "algorithm", NOT_A_PART | st.none()),
@@ -238,10 +246,12 @@ IN_PROBLEMS = {
     **dict.fromkeys(
         ("is_tied", "is_bfloat16", "intercept", "is_augmented", "is_rematerialized", "is_scanned"), NOT_A_FLAG
     ),
+    "is_standardized": NOT_A_FLAG,
+    "dropout": BELOW_ZERO | st.floats(min_value=1) | st.none(),
     "length": NOT_A_COUNT | st.none(),
     "positions": NOT_A_NAME,
     "norm": NOT_A_NAME,
-    **dict.fromkeys(("channels", "widths"), NOT_INTEGERS),
+    **dict.fromkeys(("channels", "widths", "head"), NOT_INTEGERS),
     "depth": NOT_A_COUNT | st.sampled_from([0, 4, 9, 17, 18, 21]),
     "width": NOT_A_COUNT | st.none(),
     **dict.fromkeys(("init", "loss"), NOT_A_FUNCTION | st.none()),
