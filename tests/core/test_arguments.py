@@ -123,6 +123,8 @@ def bad_values(parameter):
     """Return values that a parameter of `build` must reject, according to its name or the type of its default."""
     if parameter.name in BAD:
         return BAD[parameter.name]
+    if parameter.name == "period" and parameter.default is None:  # or `local_epochs`
+        return not_an_integer(1)
     if isinstance(parameter.default, bool):
         if "float" in str(parameter.annotation):  # a flag, or a fraction
             return st.sampled_from([math.nan, math.inf, 0, 0.0, -0.5, 1.01, 2, "0.5", None, 1j, np.ones(2)])

@@ -51,6 +51,8 @@ OLD_RULES = {
     },
 }
 """{(archive, name): flags that name the stored run's old rule}."""
+REWRITTEN = {("commands_52aafff.tar.xz", "local epochs")}
+"""Folders whose step now computes the same numbers with other operations, of which resuming warns."""
 SAME_CHECKS = {"1ab8a01": "381392c"}
 """{commit of an archive: an earlier commit with the same checks}."""
 OF_ROUTES = {"route", "optimizers", "EC:P11"}
@@ -159,7 +161,9 @@ def test_a_stored_folder_is_resumed(archive, name, tmp_path, monkeypatch, capsys
         stored_commands.write_own_files()
         assert exit_status(*stored_commands.words(name, END)) == 2
         assert old_rule[-1].partition("=")[0] + "=" in capsys.readouterr().err
-    found = results(name, *old_rule)
+    is_rewritten = (archive.name, name) in REWRITTEN
+    with pytest.warns(UserWarning, match="the step with its oracle") if is_rewritten else contextlib.nullcontext():
+        found = results(name, *old_rule)
     assert checkpoints or pieces
     assert restored == checkpoints
     assert {path: path.read_bytes() for path in pieces} == pieces
