@@ -397,12 +397,12 @@ class OnlyNorm(nn.Module):
 class Usual(nn.Module):
     """Batch normalisation as in the examples of Flax."""
 
-    train_by_default: bool = False
+    is_frozen: bool = False
     momentum: float = 0.99
 
     @nn.compact
-    def __call__(self, inputs, train=None):
-        is_training = self.train_by_default if train is None else train
+    def __call__(self, inputs, train=False):
+        is_training = train and not self.is_frozen
         inputs = nn.Dense(4)(inputs.reshape(len(inputs), -1))
         return nn.Dense(10)(nn.BatchNorm(use_running_average=not is_training, momentum=self.momentum)(inputs))
 
@@ -410,15 +410,15 @@ class Usual(nn.Module):
 @pytest.mark.parametrize(
     ("module", "found"),
     [
-        (Usual(), "use_running_average=True, momentum=0.99"),
-        (Usual(train_by_default=True), "use_running_average=False, momentum=0.99"),
+        (Usual(is_frozen=True), "use_running_average=True, momentum=0.99"),
+        (Usual(), "use_running_average=False, momentum=0.99"),
     ],
 )
 def test_a_module_that_needs_running_statistics_is_refused(module, found):
     """The error comes when the problem is built. Otherwise the model would train, but with chance accuracy."""
     with pytest.raises(ValueError, match=rf"BatchNorm .*{found}"):
         classification.from_module(module, num_workers=2)
-    assert classification.from_module(Usual(True, 0.0), num_workers=2)
+    assert classification.from_module(Usual(momentum=0.0), num_workers=2)
 
 
 def test_a_module_may_have_arrays_among_its_attributes():
