@@ -75,9 +75,9 @@ class LanguageModel(nn.Module):
     max_length: int = 0
     """Number of tokens per row, which learnt positions need to know."""
     is_bfloat16: bool = False
-    """If True, layers compute in bfloat16, also the last one.
+    """If True, layers compute in bfloat16.
 
-    Parameters, norms and the softmax keep the dtype of the parameters.
+    Parameters, norms and logits keep the dtype of the parameters.
     """
     is_rematerialized: bool = dataclasses.field(default=False, kw_only=True)
     """If True, the backward pass computes each layer again from its input."""
@@ -114,9 +114,7 @@ class LanguageModel(nn.Module):
                 layer = layer_class(*sizes, suffix=f"_{index}")
                 nn.share_scope(self, layer)
                 hidden, _ = layer(hidden)
-        normed = by_example(nn.RMSNorm(name="last_norm")(hidden))
-        normed, table = nn.dtypes.promote_dtype(normed, embedding.embedding, dtype=dtype)
-        return by_example(normed @ table.T).astype(hidden.dtype)
+        return by_example(embedding.attend(by_example(nn.RMSNorm(name="last_norm")(hidden))))
 
 
 class Layer(nn.Module):

@@ -94,7 +94,7 @@ CLASSIFIERS: Mapping[str, Callable[[Leaves, Tensor], Tensor]] = {"resnet": resne
 
 
 def language_model(leaves: Leaves, tokens: Tensor, dtype: torch.dtype) -> Tensor:
-    """Return the logits of `problems.language_model`, whose norms and softmax are float32."""
+    """Return the logits of `problems.language_model`, whose norms and logits are float32."""
 
     def normalize(name: str, hidden: Tensor) -> Tensor:
         return functional.rms_norm(hidden, hidden.shape[-1:], leaves[f"{name}/scale"], EPSILON)
@@ -112,4 +112,4 @@ def language_model(leaves: Leaves, tokens: Tensor, dtype: torch.dtype) -> Tensor
         hidden = hidden + attended.transpose(1, 2).flatten(2) @ kernel(f"attention_{index}/out").flatten(0, 1)
         inner = normalize(f"dense_norm_{index}", hidden).to(dtype) @ kernel(f"dense_in_{index}")
         hidden = hidden + functional.gelu(inner, approximate="tanh") @ kernel(f"dense_out_{index}")
-    return (normalize("last_norm", hidden).to(dtype) @ embedding.to(dtype).T).to(hidden.dtype)
+    return normalize("last_norm", hidden) @ embedding.T
