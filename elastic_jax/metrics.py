@@ -181,7 +181,8 @@ def check_measure(name: str, measure: Any) -> Measure | Total | Running:
 def loss(every: int) -> Metric:
     """Measure the mean loss of the active workers, float[].
 
-    Each worker's loss is taken at its own view and on its own sample.
+    Each worker's loss is taken at its own view and on its own sample. A step without active
+    workers gives NaN, as when all sampled clients wait for the end of a round of local epochs.
     """
     return metric(_loss, every)
 

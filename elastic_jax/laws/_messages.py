@@ -93,6 +93,9 @@ def _check_late_leaves(params: np.ndarray, info: base.Info) -> None:
 def law_unused_slots(case: Case) -> int:
     """An unused slot has weight, staleness and bits 0, and the view x_t.
 
+    Each step has an active worker. But if sampled workers have periods of their own, they
+    may all be waiting for the last step of the longest one.
+
     Returns:
         The number of unused slots.
     """
@@ -102,7 +105,11 @@ def law_unused_slots(case: Case) -> int:
     for name in ("weights", "staleness", "bits_sent", "num_failures"):
         assert not np.any(getattr(info, name)[is_unused]), f"{name} of an unused slot is not 0"
     runs.agree((info.views - params[:, :-1, None])[is_unused], 0.0, "the view of an unused slot is not x")
-    assert not np.all(is_unused, axis=-1).any(), "a step without active workers"
+    is_idle = np.all(is_unused, axis=-1)
+    period = case.invariants.argument(case.invariants.first("rounds"), "period")
+    if isinstance(period, tuple) and is_unused.shape[-1] < case.num_workers:
+        is_idle = is_idle[:, max(period) - 1 :: max(period)]
+    assert not is_idle.any(), "a step without active workers"
     if not is_unused.any():
         raise DoesNotApply("all slots are used in every step")
     return int(is_unused.sum())
@@ -125,7 +132,8 @@ def law_period(case: Case) -> None:
     The variant declares this with `invariants.rounds`. The law allows for these cases:
 
     - If a field of `State` is marked `Learnt`, a worker keeps adding what it learnt at
-      the last exchange, by the same amount in each step.
+      the last exchange, by the same amount in each step. One that joins after the first
+      step may have learnt it then.
     - Fragments and overlap shift the exchanges by ⌊f H / F⌋ + D. If a first exchange is
       given, the exchanges begin at that step.
     - Gradients that are averaged, in a warm-up or in a group, are seen immediately.
@@ -154,6 +162,8 @@ def law_period(case: Case) -> None:
         views, updates = (np.delete(rows[is_worker], group, axis=1) for rows in (info.views, info.updates))
         moves = np.diff(views, axis=0)
         seen = {step for step in _steps_with_change(moves, allow_drift=allow_drift) if step > argument("warmup", 0)}
+        if allow_drift and not is_worker[0].any():
+            seen.discard(1)
         changes |= {(worker, step) for step in seen}
         unexplained = (moves - updates[:-1]) / np.abs(views).max(initial=1)
         exchanges |= {

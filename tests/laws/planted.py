@@ -16,6 +16,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from elastic_jax import algorithms, base, compressors, delays, laws, reads, stacked, topologies
+from elastic_jax._methods import options
 from elastic_jax.laws import settings
 from elastic_jax.laws.cases import Case
 
@@ -259,6 +260,11 @@ def _nobody(old: Any, new: Any, info: base.Info) -> Any:
     return new, info._replace(workers=jnp.full_like(info.workers, -1))
 
 
+def _all_wait(old: Any, new: Any, info: base.Info) -> Any:
+    idle = options.without_idle(info, jnp.zeros_like(info.workers, bool), stacked.worker_mean(old.local_params))
+    return new, idle._replace(bits_sent=0 * idle.bits_sent)
+
+
 def _scaled_bound(factor: float, build: Any, oracle: Any, **arguments: Any) -> base.Algorithm:
     correct = build(oracle, **arguments)
     return correct._replace(consistency_bound=lambda *given: factor * correct.consistency_bound(*given))
@@ -426,6 +432,14 @@ BUGS = [
     _bug("loss of mass denied (updates)", laws.law_updates, "synchronous_sgd", DENIES_LOSS, **TOP_K),
     _bug("weights 1 for 1/n", laws.law_global_step, "delayed_sgd", partial(_after, _wrong_weights)),
     _bug("another worker named", laws.law_mass, "parameter_server_sgd", partial(_after, _wrong_worker)),
+    _bug(
+        "clients wait in the last step, too",
+        laws.law_unused_slots,
+        "federated_averaging_sgd",
+        partial(_after, _all_wait),
+        period=(1, 2, 4, 2),
+        num_sampled=2,
+    ),
     _bug("a contribution of nobody", laws.law_unused_slots, "parameter_server_sgd", partial(_after, _nobody)),
     _bug("bound too small", laws.law_consistency, "local_sgd", partial(_scaled_bound, 0.01)),
     _bug("gradients at x", laws.law_gradients, "delayed_sgd", _gradients_at_x),
