@@ -330,7 +330,7 @@ class Factor(NamedTuple):
     factor: jax.Array
 
 
-def with_numbers(number):
+def with_numbers(number, accumulates=True):
     """Return an optimiser with whole hyper-parameters, `number(1)`, at all kinds of places in its state."""
 
     def scaled(init, read):
@@ -341,9 +341,10 @@ def with_numbers(number):
     injected = optax.inject_hyperparams(optax.adamw)(
         learning_rate=optax.linear_schedule(0.1, 0.01, 8), b1=number(0), weight_decay=number(0)
     )
+    scaling = optax.inject_hyperparams(optax.scale)(number(1))
     return optax.chain(
         optax.apply_if_finite(injected, 3),
-        optax.MultiSteps(optax.inject_hyperparams(optax.scale)(number(1)), 1).gradient_transformation(),
+        optax.MultiSteps(scaling, 1).gradient_transformation() if accumulates else scaling,
         optax.inject_hyperparams(optax.scale)(lambda _: number(1)),
         scaled(Factor, lambda state: state.factor),
         scaled(lambda one: {"factor": one}, lambda state: state["factor"]),
@@ -366,15 +367,22 @@ RENEWING = (
     ids=str,
 )
 def test_an_optimiser_gives_the_same_run_with_integers(name, renewing):
-    def found(number):
+    def found(number, accumulates):
         others = [(each, with_numbers(number)) for each in ("outer_optimizer", "server_optimizer", "group_optimizer")]
         absent = [("members", members.random(4, 2))] * ("num_sampled" not in dict(renewing))
         unfollowed = ("follows_schedule", False)  # this optimiser accumulates, and has a schedule
-        given = taken(name, (*ROUNDS, *others, *absent, *renewing, unfollowed), optimizer=with_numbers(number))
+        optimizer = with_numbers(number, accumulates)
+        given = taken(name, (*ROUNDS, *others, *absent, *renewing, unfollowed), optimizer=optimizer)
         params, info = course(BUILDS[name](oracle, num_workers=N, **given))[1]
         return params, info.bits_sent
 
-    jax.tree.map(lambda one, other: np.testing.assert_allclose(one, other, 1e-5, 1e-6), found(int), found(float))
+    try:
+        runs = found(int, True), found(float, True)
+    except ValueError as error:  # a method that always follows the step size refuses a schedule with accumulation
+        if "must follow the step size" not in str(error):
+            raise
+        runs = found(int, False), found(float, False)
+    jax.tree.map(lambda one, other: np.testing.assert_allclose(one, other, 1e-5, 1e-6), *runs)
 
 
 @pytest.mark.ci
