@@ -129,9 +129,8 @@ def changed(config: Config, given: Sequence[str]) -> Config:
     for text in given:
         short_name, value = assignments.split(text)
         if value is None:
-            raise ValueError(
-                f"--set {texts.as_one_line(text)} has no value; write NAME=VALUE, e.g. --set {next(iter(fields))}=..."
-            )
+            shown, example = texts.as_one_line(text), next(iter(fields))
+            raise ValueError(f"--set {shown} needs a value; write NAME=VALUE, e.g. --set {example}=...")
         name = _resolve_field_name(short_name, fields)
         if name in seen:
             raise ValueError(f"--set has {name} twice; give it once, and write a list as {name}=1,2")

@@ -70,7 +70,7 @@ def test_the_catalogue_is_that_of_the_stored_answers():
         ("swarm_spread --list --smoke", "--list runs nothing"),
         ("SGD --smoke", "may mean .*Cooperative SGD or SwarmSGD"),
         ("SwarmSGD --set num_worker=4", "did you mean num_workers"),
-        ("SwarmSGD --set num_workers", "has no value"),
+        ("SwarmSGD --set num_workers", "needs a value"),
         ("SwarmSGD --set num_workers=4.5", r"num_workers=4.5 .*one or more.*integer"),
         ("SwarmSGD --set num_workers=4,0", "at least 1"),
         ("SwarmSGD --set num_seeds=1", "at least 2, since"),
