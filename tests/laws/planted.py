@@ -403,6 +403,7 @@ BUGS = [
     _bug("averages every step", laws.law_period, "local_sgd", _always_averages, period=3),
     _bug("averages one step late", laws.law_period, "local_sgd", _averages_late, period=3),
     _bug("corrected, averages every step", laws.law_period, "exact_diffusion_sgd", _always_averages, period=3),
+    _bug("sampled, averages every step", laws.law_period, "scaffold_sgd", _always_averages, period=3, num_sampled=2),
     _bug("duals that do not sum to zero", laws.law_global_step, "exact_diffusion_sgd", partial(_after, _uncentred)),
     _bug("trackers that lose a part", laws.law_sgd_limit, "gradient_tracking_sgd", LOSES_TRACK, **COMPLETE),
     _bug("rows sum to one, columns do not", laws.law_global_step, "local_sgd", ROWS_ONLY),

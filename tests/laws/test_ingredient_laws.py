@@ -379,7 +379,7 @@ def test_an_optimiser_gives_the_same_run_with_integers(name, renewing):
     try:
         runs = found(int, True), found(float, True)
     except ValueError as error:  # a method that always follows the step size refuses a schedule with accumulation
-        if "must follow the step size" not in str(error):
+        if takes(name, "follows_schedule") or "must follow the step size" not in str(error):
             raise
         runs = found(int, False), found(float, False)
     jax.tree.map(lambda one, other: np.testing.assert_allclose(one, other, 1e-5, 1e-6), *runs)
